@@ -110,10 +110,7 @@ test-slow: $(WITH_EARLIER)
 	$(PYTEST) $(PARALLEL) --loadscope-reorder --runs=$(RUNS) -m slow tests/unit
 
 test-histories: $(READY)  ## simulated failures, after a change of the controller or of training
-	$(BIN)/python -m tests.simulators.histories $(if $(IN_CI),--first 50 --count 16,--first 0 --count 20)
-ifndef IN_CI
-	$(BIN)/python -m tests.simulators.histories --planted --first 0 --count 6
-endif
+	$(BIN)/python -m tests.simulators.histories $(if $(filter rest,$(RUNS)),--planted --first 0 --count 6,--first 50 --count 16)
 
 test-kernels: $(READY)
 	$(PYTEST) $(PARALLEL) --runs=$(RUNS) tests/kernels

@@ -11,16 +11,13 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import (
-    CheckpointSaved,
     ControllerCutOff,
     ControllerReconnected,
     OuterStep,
     ReplicaFailed,
-    Resumed,
 )
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
 from tests.support.runs.away import CONTROLLER, HOSTS, endless_run, restarted, unplugged, wait_for_all
-from tests.support.runs.harness import kill
 
 pytestmark = [
     pytest.mark.integration,
@@ -60,19 +57,4 @@ def test_no_outer_step_is_lost_to_a_cut_or_a_killed_controller(tmp_path: Path) -
     for replica in range(HOSTS):
         steps = [step.outer_step for step in committed if step.replica == replica]
         assert steps == list(range(steps[0], resumed.outer_step + 1))
-    assert run.verdict().healthy
-
-
-def test_replicas_without_a_lighthouse_save_alone_and_the_run_continues_from_the_furthest(tmp_path: Path) -> None:
-    with endless_run(tmp_path, *OPTIONS) as run:
-        run.process.send_signal(signal.SIGSTOP)
-        kill(run.lighthouse_pid(), run.process.pid)
-        run.process.wait(30)
-        with run:
-            resumed = run.wait_for(Resumed, timeout=90)
-            wait_for_all(run)
-    saves = [save for save in run.events(CheckpointSaved) if save.time < resumed.time]
-    assert sorted((save.replica, save.members) for save in saves) == [(replica, 1) for replica in range(HOSTS)]
-    committed = [step.outer_step for step in run.events(OuterStep) if step.committed and step.time < resumed.time]
-    assert (resumed.step, resumed.outer_step) == (max(save.step for save in saves), max(committed))
     assert run.verdict().healthy

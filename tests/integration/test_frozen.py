@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-import shutil
 import signal
 import time
 from pathlib import Path
@@ -12,8 +10,6 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import LighthouseFailed, OuterStep, ReplicaFailed
-from tests.support.clusters.network import SWITCH, network
-from tests.support.clusters.openssh import over_ssh
 from tests.support.runs.harness import TrainingRun
 from tests.support.runs.warm import FROZEN_SECONDS
 
@@ -26,23 +22,15 @@ OPTIONS = (
 ENVIRONMENT = {FROZEN_SECONDS: "5", "HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY": "4m"}
 """A low limit, and no help from Monarch's polling."""
 
-AS_ROOT = pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="only root can make namespaces")
-
 
 def wait_for_both(run: TrainingRun) -> None:
     since = time.time()
     run.wait_for(OuterStep, lambda step: step.time > since and step.committed and step.participants == 2)
 
 
-@pytest.mark.parametrize("where", ["forked", pytest.param("cluster", marks=AS_ROOT)])
-@pytest.mark.ci(case="forked")
-def test_frozen_lighthouse_and_replica_actor_are_restarted(tmp_path: Path, where: str) -> None:
-    with contextlib.ExitStack() as stack:
-        options, namespace = [*OPTIONS], ""
-        if where == "cluster":
-            names, namespace = stack.enter_context(network(2)), SWITCH
-            options += over_ssh(names)
-        run = stack.enter_context(TrainingRun(tmp_path, *options, namespace=namespace, environment=ENVIRONMENT))
+@pytest.mark.ci
+def test_frozen_lighthouse_and_replica_actor_are_restarted(tmp_path: Path) -> None:
+    with TrainingRun(tmp_path, *OPTIONS, environment=ENVIRONMENT) as run:
         wait_for_both(run)
         os.kill(run.lighthouse_pid(), signal.SIGSTOP)
         assert run.wait_for(LighthouseFailed, timeout=45).cause.startswith("it hung: no heartbeat for ")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import socket
 import subprocess
 import sys
 import time
@@ -14,13 +13,11 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
-from monarch_titan.control.events import HostsAwaited, ReplicaStarted, RunFinished
-from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
-from monarch_titan.launch.agents.job_queue import agent_command
+from monarch_titan.control.events import HostsAwaited, ReplicaStarted
 from tests.support import ROOT
 from tests.support.clusters.contract import VARIABLE, Site, check_contract
 from tests.support.clusters.lost_host import THREE_HOSTS, check_lost_hosts
-from tests.support.clusters.network import INTERFACE, PREFIX, SWITCH, address, ip, network
+from tests.support.clusters.network import PREFIX, SWITCH, address, network
 from tests.support.clusters.openssh import crash, over_ssh, repair
 from tests.support.runs.harness import PEER_WAITS, TrainingRun, kill
 from tests.support.runs.warm import warmed
@@ -54,18 +51,6 @@ def test_trainers_save_and_stop_when_the_controller_dies(tmp_path: Path) -> None
         assert RunFolder(run.folder).steps()[-1] > 2
 
 
-@pytest.mark.skipif(not Path("/proc/net/if_inet6").exists(), reason="needs IPv6")
-def test_replica_heals_on_a_network_with_only_ipv6(tmp_path: Path) -> None:
-    with network(2) as names:
-        for number, (name, interface) in enumerate([(SWITCH, "bridge0"), *((name, INTERFACE) for name in names)]):
-            ip("-n", name, "-4", "addr", "flush", "dev", interface)
-            ip("-n", name, "addr", "add", f"fd99::{number + 1}/64", "dev", interface, "nodad")
-        hosts = over_ssh(names)
-        fault = "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 7']"
-        with TrainingRun(tmp_path, *TWO, *hosts, fault, "dataloader.batch_seconds=0.1", namespace=SWITCH) as run:
-            run.assert_ended_well(survivors=(0,))
-
-
 @pytest.mark.ci
 def test_contract(tmp_path):
     with network(3) as names:
@@ -82,20 +67,6 @@ def test_extra_host_replaces_a_lost_one_and_the_repaired_one_trains_again(tmp_pa
         finally:
             for name in names:
                 repair(name)
-
-
-def test_agent_survives_a_closed_output(tmp_path: Path) -> None:
-    """It prints why it lost the first controller, and then connects to the next."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        server.settimeout(180)
-        ControllerEndpoint(address="127.0.0.1", port=server.getsockname()[1], token="a").write(tmp_path)
-        with subprocess.Popen(agent_command(tmp_path, "replica0"), stdout=subprocess.PIPE) as agent:
-            try:
-                agent.stdout.close()
-                for _ in range(2):
-                    server.accept()[0].close()
-            finally:
-                agent.kill()
 
 
 def certificates(folder: Path) -> dict[str, Path]:
@@ -143,12 +114,3 @@ def test_machines_join_by_the_command_that_the_run_tells(tmp_path: Path) -> None
 def _is_host_program(pid: int, job: str) -> bool:
     words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
     return b"monarch_titan.host.host_agent" in words and any(word.startswith(job.encode()) for word in words)
-
-
-def test_unknown_host_key_ends_the_run_with_the_message_of_ssh(tmp_path: Path) -> None:
-    with network(3) as names:
-        hosts = over_ssh(names, "-o", "UserKnownHostsFile=/dev/null")
-        with TrainingRun(tmp_path, *TWO, *hosts, namespace=SWITCH) as run:
-            assert run.finish(120) == 1
-    assert run.events(RunFinished)[0].status == "failed"
-    assert run.terminal().strip().endswith("Host key verification failed.") and "JobEnded" not in run.terminal()

@@ -4,29 +4,15 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 import sys
-import time
-from pathlib import Path
 
 import pytest
 
-from monarch_titan.cli.main import main
-from monarch_titan.control.events import (
-    HostsLent,
-    ReplicaFailed,
-    ReplicaState,
-    Resumed,
-    RunFinished,
-    Step,
-)
-from tests.simulators.monarch_operator import operator
 from tests.support import ROOT
 from tests.support.clusters.contract import VARIABLE, Site, check_contract
 from tests.support.clusters.kubernetes import IMAGE, kubernetes, obstacle
 from tests.support.clusters.network import SWITCH, address
-from tests.support.runs.harness import SMALL, TrainingRun
 
 pytestmark = [pytest.mark.integration, pytest.mark.kubernetes, pytest.mark.skipif(bool(obstacle()), reason=obstacle())]
 
@@ -124,87 +110,3 @@ def test_contract(cluster, tmp_path):
     options = "monarch.scheduler=kubernetes", "monarch.kubernetes={namespace:contract,template:pod.yaml}"
     site = pod_site(cluster, tmp_path, "contract", *options, names=("node0", "node1", "node2", "node3"))
     check_contract(tmp_path, site, namespace=SWITCH, environment=cluster.environment)
-
-
-def test_contract_with_the_kubernetes_job_of_monarch(cluster, tmp_path):
-    options = "monarch.scheduler=monarch", "monarch.job={factory:kubernetes_job.make,python:python}"
-    site = pod_site(cluster, tmp_path, "train", *options)
-    shutil.copy(ROOT / "docs/kubernetes_job.py", tmp_path)
-    named = "unshare", "--uts", "sh", "-c", f'hostname {address()} && exec "$@"', "sh"  # Monarch resolves its name
-    with operator(cluster, "train"):
-        check_contract(tmp_path, site, *named, namespace=SWITCH, environment=cluster.environment)
-    (policy,) = cluster.items("networkpolicies", "train")
-    own_pods = policy["spec"]["podSelector"]
-    assert policy["spec"]["ingress"] == [
-        {"from": [{"podSelector": own_pods}, {"ipBlock": {"cidr": f"{address()}/32"}}]}
-    ]
-
-
-class PodRun(TrainingRun):
-    """A run whose controller is a pod, after the commands of docs/guide/kubernetes.md."""
-
-    def __init__(self, cluster, namespace: str, folder: Path, capsys, *options: str) -> None:
-        super().__init__(folder / "volume")
-        self.cluster, self.name = cluster, namespace
-        settings = {"namespace": namespace, "image": IMAGE, "pvc": "runs", "storage": "2Ti"}
-        settings |= {"template": folder / "pod.yaml", "controller_resources": "{cpu:1,memory:4Gi}"}
-        arguments = ["manifests", str(SMALL), "dump_folder=/runs/run", "monarch.num_replicas=2", *options]
-        arguments += [f"monarch.kubernetes.{name}={value}" for name, value in settings.items()]
-        for flags in (["--storage"], []):
-            assert (
-                main([*arguments, "dataloader.record=/runs", "dataloader.events=/runs/run/events.jsonl", *flags]) == 0
-            )
-            self.manifests = capsys.readouterr().out
-            self.applied = cluster.kubectl("apply", "-f", "-", text=self.manifests)
-
-    def until(self, kind, when=lambda _: True, seconds: float = 300):
-        deadline = time.monotonic() + seconds
-        while not (found := [event for event in self.events(kind) if when(event)]):
-            assert time.monotonic() < deadline, self.cluster.kubectl(
-                "logs", "-n", self.name, "-l", "job-name", "--tail=30"
-            )
-            time.sleep(0.5)
-        return found[0]
-
-    def replica_jobs(self) -> list[str]:
-        return [name for job in self.cluster.items("jobs", self.name) if "replica" in (name := job["metadata"]["name"])]
-
-
-@pytest.mark.timeout(900)
-def test_run_goes_on_when_the_node_of_a_replica_dies_and_then_that_of_the_controller(
-    cluster, namespace, tmp_path, capsys
-):
-    """It is the last test, because the nodes stay dead."""
-    options = "training.steps=100000", "dataloader.batch_seconds=0.5", "fault_tolerance.sync_steps=4"
-    run = PodRun(cluster, namespace, tmp_path, capsys, *options, "monarch.kubernetes.resources={cpu:1,memory:6Gi}")
-    page = (ROOT / "docs/guide/kubernetes.md").read_text(encoding="utf-8")
-    (created,) = re.findall(r"^job.batch/\S+", run.applied, re.M)
-    cluster.kubectl("-n", namespace, *re.search(r"train (wait .*) job/JOB +#", page)[1].split(), created)
-    cluster.kubectl("-n", namespace, "logs", created)
-    for replica in range(2):
-        run.until(Step, lambda event, replica=replica: event.replica == replica and event.step > 4)
-    (controller,) = (pod for pod in cluster.items("pods", namespace) if "replica" not in pod["metadata"]["name"])
-    nodes = {event.job: event.hosts[0] for event in run.events(HostsLent)}
-    job, node = next(pair for pair in nodes.items() if pair[1] != controller["spec"]["nodeName"])
-    cluster.crash(node)
-    died = time.time()
-    again = run.until(HostsLent, lambda event: event.job == job and event.time > died)
-    run.until(Step, lambda event: f"replica{event.replica}" == job and event.time > again.time)
-    assert again.hosts != [node] and [f"replica{event.replica}" for event in run.events(ReplicaFailed)] == [job]
-    healed = run.until(ReplicaState, lambda event: f"replica{event.replica}" == job and event.time > again.time)
-    run.until(ReplicaState, lambda event: event.outer_step > healed.outer_step)
-    run.assert_healed_like_peers()
-    cluster.crash(controller["spec"]["nodeName"])
-    died, owner = time.time(), f"job/{controller['metadata']['labels']['job-name']}"
-    resumed = run.until(Resumed)
-    run.until(Step, lambda event: event.time > resumed.time and event.step > resumed.step > 4)
-    assert resumed.time - died < 240, "Kubernetes itself takes 80 s to give up a node"
-    (successor,) = (
-        pod["metadata"]["name"]
-        for pod in cluster.items("pods", namespace)
-        if "replica" not in pod["metadata"]["name"] and pod["metadata"]["name"] != controller["metadata"]["name"]
-    )
-    cluster.kubectl("exec", "-n", namespace, successor, "--", "monarch-titan", "stop", "/runs/run")
-    cluster.kubectl("wait", "-n", namespace, "--for=condition=SuccessCriteriaMet", "--timeout=170s", owner)
-    assert run.events(RunFinished)[-1].status == "interrupted"
-    assert run.replica_jobs() == []

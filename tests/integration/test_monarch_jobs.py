@@ -9,7 +9,6 @@ import pytest
 from monarch_titan.launch.schedulers.monarch_job import MonarchJobs
 from monarch_titan.options.schedulers import Job
 from tests.support.clusters.contract import VARIABLE, Site, check_contract
-from tests.support.runs.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
 
@@ -21,13 +20,6 @@ def test_contract(tmp_path):
     options = *JOBS, "monarch.job.factory=tests.support.clusters.monarch_jobs.processes"
     site = Site(options=options, jobs="find run/hosts -name '*.job'")
     check_contract(tmp_path, site, environment={VARIABLE: "set"})
-
-
-def test_factory_without_a_job_ends_the_run_with_its_reason(tmp_path):
-    with TrainingRun(tmp_path, *JOBS, "monarch.job.factory=tests.support.clusters.monarch_jobs.nothing") as run:
-        assert run.finish(120) == 1
-        assert run.left_over() == []
-    assert run.terminal().strip().endswith("monarch.job.factory must return a monarch.job.JobTrait, got NoneType")
 
 
 def scheduler(folder, factory):

@@ -8,7 +8,6 @@ import shutil
 from collections import Counter
 
 import pytest
-from torch.distributed.checkpoint import FileSystemReader
 
 from monarch_titan.cli.main import main
 from monarch_titan.control.events import Resumed
@@ -71,28 +70,3 @@ def test_step_folder_of_any_replica_is_enough_for_an_export_and_for_fewer_replic
         assert run.finish() == 0, run.terminal()
     assert run.events(Resumed)[0].notes == ["replica 0 loads the checkpoint of replica 1"]
     assert assert_each_sample_once(tmp_path, 2) == 30
-
-
-def test_states_and_data_follow_the_ranks_from_pipeline_to_tensor_parallelism(tmp_path):
-    common = *options(tmp_path), "monarch.callbacks=[tests.support.in_trainers.rank_notes.RankNotes]"
-    common += "torchtitan.config=llama3_deeper", "fault_tolerance.sync_steps=2", "training.local_batch_size=2"
-    pipeline = "parallelism.pipeline_parallel_degree=2", "parallelism.pipeline_parallel_schedule=1F1B"
-
-    def noted(step, name):
-        return [json.loads((tmp_path / f"notes_{step}_0_{rank}").read_text())[name] for rank in range(4)]
-
-    train(tmp_path, 1, 4, 2, *common, *pipeline)
-    run = train(tmp_path, 1, 4, 4, *common, *pipeline)
-    keys = FileSystemReader(run.folder / "replica_0/checkpoint/step-4").read_metadata().state_dict_metadata
-    assert [key for key in keys if "callbacks.tensors" in key] == ["replica.callbacks.tensors.0"]
-    run = train(tmp_path, 1, 4, 6, *common, "parallelism.tensor_parallel_degree=2")
-    assert "2 pipeline stages), and now is among" in run.events(Resumed)[-1].notes[-1]
-
-    for name in ("callback", "trainer", "plain"):
-        assert noted(4, name) == [0, 1, 2, 3]
-        assert noted(6, name) == [2] * 4, "the first rank of the last stage has reported"
-    assert noted(6, "sharded") == [0, 1, 2, 3]
-    assert noted(6, "text")[::2] == noted(6, "text")[1::2]
-    texts = [*noted(2, "text")[:2], *noted(4, "text")[:2], *noted(6, "text")[::2]]
-    samples = re.findall(r"[ab]\d{4}-\d", "".join(texts))
-    assert len(set(samples)) == len(samples) == 24

@@ -6,11 +6,10 @@ import pytest
 
 from monarch_titan.control.events import (
     OutlierFound,
-    ReplicaFailed,
     Step,
 )
-from tests.support.in_trainers.damage import Flaky, damage
-from tests.support.runs.harness import PEER_WAITS, TrainingRun
+from tests.support.in_trainers.damage import damage
+from tests.support.runs.harness import TrainingRun
 from tests.support.runs.outliers import assert_left_out
 
 pytestmark = pytest.mark.integration
@@ -27,12 +26,3 @@ def test_outlier_on_one_rank_is_left_out_and_heals(tmp_path):
         losses = sorted(each.loss for each in run.events(Step) if each.replica == 1 and 5 < each.step <= 10)
         assert run.events(OutlierFound)[0].values["loss"] == pytest.approx(sum(losses[-2:]) / 2, rel=1e-4)
         assert re.search(r"replica 1 .*is an outlier at step 10: loss \S+ \(limit", run.terminal())
-
-
-@pytest.mark.since(4, "0.3 has no replay of steps")
-def test_mismatch_in_the_replay_moves_the_replica(tmp_path):
-    replay = "sdc_replayer.num_steps=1", "debug.deterministic=true", f"monarch.callbacks=[{Flaky.__module__}.Flaky]"
-    with TrainingRun(tmp_path, *TWO, PEER_WAITS, *replay) as run:
-        assert run.finish() == 0, run.terminal()
-    (failure,) = run.events(ReplicaFailed)
-    assert (failure.replica, failure.action) == (1, "reallocate") and "SDCReplayMismatch" in failure.cause

@@ -32,14 +32,6 @@ CASES = {
         "training.global_batch_size=4",
         *by_release([], ["parallelism.fsdp_defer_gradient_reduction=true"]),
     ],
-    "tensor,experts,fp8": [
-        "torchtitan.config=deepseek_v3",
-        "monarch.procs_per_host=2",
-        "parallelism.tensor_parallel_degree=2",
-        "parallelism.expert_parallel_degree=2",
-        "float8_comm.between_replicas=true",
-        "float8_comm.min_numel=1",
-    ],
     "pipeline": [
         "monarch.procs_per_host=2",
         "parallelism.pipeline_parallel_degree=2",

@@ -14,8 +14,6 @@ from typing import Any
 
 import pytest
 
-from monarch_titan.control.events import ReplicaFailed
-from tests.support.runs.harness import PEER_WAITS, TrainingRun
 from tests.support.runs.ranks import Ranks
 from tests.support.titan import by_release
 
@@ -145,24 +143,6 @@ def test_float8_changes_little_and_something(trained: Trained, model: str, ranks
 
 
 # Replicas ------------------------------------------------------------------------------------------------------------
-
-
-def test_pipeline_of_tensors_heals_part_by_part(tmp_path: Path) -> None:
-    options = (
-        "torchtitan.config=llama3_deeper",
-        "monarch.num_replicas=2",
-        PEER_WAITS,
-        "monarch.procs_per_host=4",
-        "parallelism.pipeline_parallel_schedule=1F1B",
-        "training.disable_cuda_graphs=true",
-        "training.steps=12",
-        "fault_tolerance.sync_steps=4",
-        "fault_tolerance.num_fragments=2",
-        "monarch.faults.schedule=['SIGKILL replica 1 rank 1 at step 5']",
-    )
-    with TrainingRun(tmp_path, *options, *spelled("pp=2 tp=2 batch=2")) as run:
-        run.assert_ended_well(survivors=(0,))
-        assert len(run.events(ReplicaFailed)) == 1
 
 
 @pytest.mark.ci

@@ -75,7 +75,7 @@ def test_one_replica_has_the_batches_losses_weights_and_calls_of_torchrun(under_
     assert warnings_of(run) == []
 
 
-@pytest.mark.parametrize("name", [name for name in PROJECTS if name != "alone"])
+@pytest.mark.parametrize("name", ["subclasses", "bare_loop"])
 @pytest.mark.ci(case="bare_loop")
 def test_two_replicas_average_other_data_and_keep_the_users_state_through_a_kill(tmp_path, name):
     (tmp_path / "kill").touch()

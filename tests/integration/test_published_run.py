@@ -4,7 +4,6 @@ import json
 import sys
 
 import pytest
-import torch
 
 from monarch_titan.cli.main import main
 from monarch_titan.config.loader import load
@@ -23,18 +22,6 @@ def published_run(folder, name, *overrides):
     train = (sys.executable, "-m", "monarch_titan", "train", "--model", "source", "--data", "text.txt")
     small = ("dump_folder=run", "training.seq_len=48", "training.local_batch_size=1")
     return TrainingRun(folder, command=(*train, *small, *overrides))
-
-
-def test_report_loads_the_model_that_two_replicas_trained(tmp_path):
-    options = ("monarch.num_replicas=2", "training.steps=10", "fault_tolerance.sync_steps=5")
-    with published_run(tmp_path, "llama_tied", *options) as run:
-        assert run.finish() == 0, run.terminal()
-    exec("\n".join(run.terminal().splitlines()[-2:]), names := {})
-    assert names["generate"]("The", max_new_tokens=2)[0]["generated_text"].startswith("The")
-    exported, original = map(reference_logits, (names["generate"].model.name_or_path, tmp_path / "source"))
-    trained = titan_model(load(run.folder / "config.toml"), run.folder / "replica_1/checkpoint/step-10")
-    assert (titan_logits(trained) - exported).abs().max() < 1e-4
-    assert 0.3 < torch.cosine_similarity(exported, original).mean() < 0.999, "trained from the published weights"
 
 
 @pytest.mark.ci

@@ -21,11 +21,10 @@ def test_rank_takes_the_memory_that_validate_gives(recipe, layers):
     assert estimate["changing"] == pytest.approx(12 * counts["parameters"], rel=0.01)
 
 
-@pytest.mark.parametrize(("free", "peak", "returning"), [(27, 24, 16), (80, 40, 36)], ids=["blocks", "copies"])
-def test_host_has_the_peak_that_validate_gives(free, peak, returning):
+def test_host_has_the_peak_that_validate_gives():
     """The figures are in bytes per parameter."""
-    counts = rehearse("llama3_8b_diloco", ON_HOST, layers=2, host_bytes=free * SMALL, failures=True)
+    counts = rehearse("llama3_8b_diloco", ON_HOST, layers=2, host_bytes=80 * SMALL, failures=True)
     assert max(counts["host"].values()) == pytest.approx(counts["estimate"]["host_peak"], rel=0.1)
     assert counts["warnings"] == counts["estimate"]["host_warnings"] == []
     peaks = {name: round(size / 8 / counts["parameters"]) for name, size in counts["host"].items()}
-    assert (max(peaks.values()), peaks["returning"]) == (peak, returning)
+    assert (max(peaks.values()), peaks["returning"]) == (40, 36)

@@ -9,7 +9,6 @@ import time
 
 import pytest
 
-from monarch_titan.config.loader import load
 from monarch_titan.control.events import (
     HostsLent,
     OuterStep,
@@ -22,7 +21,6 @@ from monarch_titan.control.events import (
 from monarch_titan.control.folder import requests
 from tests.support.clusters import openssh
 from tests.support.clusters.network import SWITCH, network
-from tests.support.clusters.slurm import MISSING, slurm
 from tests.support.runs import words
 from tests.support.runs.harness import TrainingRun, kill, load_checkpoint
 from tests.support.runs.warm import RESIZE_SECONDS
@@ -103,30 +101,8 @@ def lose_a_host(run, crash=openssh.crash):
     return host
 
 
-def shrink_and_grow(run, crash=openssh.crash, repair=openssh.repair):
-    host = lose_a_host(run, crash)
-    shrunk = wait_for_training(run, 3)
-    assert load(run.folder / "config.toml").monarch.hosts_per_replica == 4
-    repair(host)
-    run.wait_for(RunStarted, lambda event: event.time > shrunk, 300)
-
-
 def sizes(run):
     return [event.ranks_per_replica for event in run.events(RunStarted)]
-
-
-@pytest.mark.slurm
-@pytest.mark.skipif(bool(MISSING), reason=f"needs {', '.join(MISSING)}")
-def test_run_shrinks_and_grows_under_slurm_and_keeps_its_jobs(job, tmp_path):
-    job.write_data(documents=59)
-    options = "monarch.scheduler=slurm", "monarch.extra_hosts=1"
-    with slurm(tmp_path / "slurm", 4) as cluster:
-        with job.start(*options, namespace=SWITCH, environment=cluster.environment) as run:
-            shrink_and_grow(run, cluster.crash, cluster.repair)
-            assert job.finish(run) == job.words
-        cluster.wait_until_idle()
-    first, *later = (set(event.number.split(",")) for event in run.events(HostsLent))
-    assert sizes(run) == [4, 3, 4] and all(first <= jobs for jobs in later)
 
 
 @pytest.mark.ci

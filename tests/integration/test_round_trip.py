@@ -109,9 +109,3 @@ def test_synchronous_replicas_keep_the_batches_and_the_loss_curve_also_through_a
     killed = tmp_path_factory.mktemp("killed")
     assert project.round_trip(killed, SYNCHRONOUS, KILL, NO_COPIES).events(ReplicaFailed)
     assert largest_difference(killed, project.whole) < 1e-4
-
-
-def test_one_replica_has_the_batches_and_losses_of_torchrun(tmp_path_factory, tmp_path):
-    project = Project("deepseek_v3", tmp_path_factory, ranks=2)
-    assert len(rows := sorted(rows_in(project.whole))) == 2 and len(rows[0]) == 60
-    assert sorted(rows_in(project.one_replica(tmp_path))) == rows

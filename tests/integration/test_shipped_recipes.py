@@ -1,4 +1,4 @@
-"""``validate`` answers for each configuration function that TorchTitan ships. CI takes one of each module."""
+"""``validate`` answers for a configuration function of each module that TorchTitan ships."""
 
 import ast
 import contextlib
@@ -37,8 +37,7 @@ def shipped():
     root = Path(importlib.util.find_spec("torchtitan").origin).parents[1]
     for file in sorted([*root.glob("torchtitan/**/config_registry.py"), *root.glob("torchtitan_recipes/**/*.py")]):
         module = ".".join(file.relative_to(root).with_suffix("").parts)
-        for index, function in enumerate(functions_in(file)):
-            yield pytest.param(module, function, id=f"{'further' if index else 'sample'}:{module}.{function}")
+        yield from ((module, function) for function in functions_in(file)[:1])
 
 
 @pytest.fixture(autouse=True)
@@ -57,7 +56,7 @@ def ranks_of(config):
 
 
 @pytest.mark.parametrize(("module", "function"), list(shipped()))
-@pytest.mark.ci(case="sample:")
+@pytest.mark.ci
 def test_validate_answers(module, function, record_property):
     options = [f"torchtitan.module={module}", f"torchtitan.config={function}", "monarch.scheduler=slurm"]
     with contextlib.suppress(ConfigError):

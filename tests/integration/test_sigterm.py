@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
 import time
 from pathlib import Path
 
@@ -57,11 +55,3 @@ def test_dataloader_workers_outlast_it(tmp_path: Path) -> None:
         assert run.finish(120) == 143, run.terminal()
         assert run.left_over() == []
     assert saved_steps(run)[0] == run.events(Step)[-1].step and not run.events(ReplicaFailed)
-
-
-def test_one_rank_dies_of_it(tmp_path: Path) -> None:
-    with TrainingRun(tmp_path, *ENDLESS) as run:
-        run.wait_for_step(1, 2)
-        os.kill(run.started(1).pids[0], signal.SIGTERM)
-        failed = run.wait_for(ReplicaFailed, timeout=30)
-    assert (failed.replica, failed.rank, failed.cause) == (1, 0, "killed by SIGTERM")

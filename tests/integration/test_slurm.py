@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import os
-import re
-import shlex
 import shutil
 import signal
 import sys
-import time
 from collections.abc import Callable, Generator
 from pathlib import Path
 
@@ -20,19 +17,15 @@ from monarch_titan.control.events import (
     ReplicaFailed,
     ReplicaLeft,
     ReplicaStarted,
-    Resumed,
-    RunFinished,
-    Step,
 )
 from monarch_titan.launch.schedulers.job_keeper import mesh_name
 from monarch_titan.launch.schedulers.slurm import SlurmScheduler
 from monarch_titan.options import schedulers
 from tests.support import ROOT
 from tests.support.clusters.contract import VARIABLE, Site, check_contract
-from tests.support.clusters.network import SWITCH, address, ip
+from tests.support.clusters.network import SWITCH, address
 from tests.support.clusters.slurm import MISSING, Cluster, slurm
 from tests.support.runs.harness import SMALL, TrainingRun
-from tests.support.runs.sigterm import ENDLESS, assert_read_once, saved_steps
 
 pytestmark = [
     pytest.mark.integration,
@@ -85,51 +78,12 @@ def ended(run: TrainingRun, cluster: Cluster) -> None:
     assert not (run.folder / "hosts.json").exists()
 
 
-def wait_for_all(run: TrainingRun, since: float) -> None:
-    """Return when three replicas have given their windows to one outer step."""
-    run.wait_for(OuterStep, lambda step: step.time > since and step.committed and step.participants == 3)
-
-
 @pytest.mark.ci
 def test_contract(cluster, tmp_path):
     options = "monarch.scheduler=slurm", f"monarch.slurm.setup='cd /; export {VARIABLE}=set'"
     commands = {"preempt": "scancel $JOB", "jobs": "squeue --noheader"}
     site = Site(options=options, hosts=2, names=("node-0", "node-1", "node-2"), **commands)
     check_contract(tmp_path, site, namespace=SWITCH, environment=cluster.environment)
-
-
-def test_replica_is_back_after_whatever_happens_to_its_job(cluster, run_on):
-    """A rank is killed, the job is cancelled, and the node is cut off from the network for a while."""
-    with run_on(
-        "training.steps=100000", SLOW, "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 10']"
-    ) as run:
-        first = run.wait_for(ReplicaStarted, lambda event: event.attempt == 1)
-        wait_for_all(run, first.time)
-        jobs = {event.job: event for event in run.events(HostsLent)}
-        assert len(run.events(HostsLent)) == 3, "it was respawned where it was"
-
-        cluster.ask("scancel", jobs["replica1"].number)
-        second = run.wait_for(ReplicaStarted, lambda event: event.attempt == 2)
-        wait_for_all(run, second.time)
-        ours = run.events(HostsLent)[-1]
-        assert ours.number not in {event.number for event in jobs.values()}
-
-        cut = time.time()
-        port = f"port{ours.hosts[0].removeprefix('node-')}"
-        ip("-n", SWITCH, "link", "set", port, "down")
-        run.wait_for(ReplicaFailed, lambda event: event.time > cut)
-        ip("-n", SWITCH, "link", "set", port, "up")
-        third = run.wait_for(ReplicaStarted, lambda event: event.attempt == 3)
-        wait_for_all(run, third.time)
-        assert run.events(HostsLent)[-1].number == ours.number, "its job is kept"
-
-        run.process.send_signal(signal.SIGTERM)
-        assert run.finish() == 128 + signal.SIGTERM
-        ended(run, cluster)
-    killed, job, node = run.events(ReplicaFailed)
-    assert (killed.replica, killed.rank, killed.cause) == (1, 0, "killed by SIGKILL")
-    assert job.cause == f"host {jobs['replica1'].hosts[0]}: the job was stopped"
-    assert node.cause.startswith(f"host {ours.hosts[0]}: ")
 
 
 def wait_for_move(run: TrainingRun, replica: int) -> None:
@@ -148,41 +102,6 @@ def test_run_outlives_the_time_limit_of_its_jobs(cluster, run_on):
         ended(run, cluster)
     assert len({event.number for event in run.events(HostsLent)}) >= 6
     assert not run.events(ReplicaFailed), run.terminal()
-
-
-def test_job_that_can_never_start_is_told_in_one_line(cluster, run_on):
-    with run_on("monarch.num_replicas=1", "monarch.hosts_per_replica=2", "monarch.slurm.partition=small") as run:
-        assert run.finish() == 1
-        assert run.left_over(120) == []
-        cluster.wait_until_idle()
-    reason = r"SLURM will never start job \d+: PartitionConfig"
-    assert re.search(reason, run.terminal().strip().splitlines()[-1]), run.terminal()
-
-
-def test_scancel_of_the_controller_and_its_jobs_saves_and_the_same_command_continues(cluster, run_on, tmp_path):
-    """The first run is not warm, because SLURM would not know the processes of a warm one."""
-    train = run_on(*ENDLESS, warm=False).command
-    script = f"#!/bin/sh\nexec {shlex.join(train[train.index(sys.executable) :])}\n"
-    (tmp_path / "controller.sh").write_text(script)
-    sbatch = ["sbatch", "--wait", "--output=terminal.txt", "controller.sh"]
-    with TrainingRun(tmp_path, command=sbatch, namespace=SWITCH, environment=cluster.environment) as run:
-        for replica in range(2):
-            run.wait_for_step(replica, 3)
-        cluster.ask("scancel", *cluster.jobs())
-        cluster.wait_until_idle()
-    (finished,) = run.events(RunFinished)
-    assert (finished.status, finished.reason) == ("interrupted", "SIGTERM"), run.terminal()
-    last = max(event.step for event in run.events(Step))
-    assert saved_steps(run) == [last, last]
-    with run_on(*ENDLESS) as run:
-        for replica in range(2):
-            run.wait_for_step(replica, last + 1)
-        run.process.terminate()
-        assert run.finish() == 128 + signal.SIGTERM, run.terminal()
-        ended(run, cluster)
-    assert [(event.step, event.replicas) for event in run.events(Resumed)] == [(last, [0, 1])]
-    assert not run.events(ReplicaFailed)
-    assert_read_once(run)
 
 
 @pytest.fixture

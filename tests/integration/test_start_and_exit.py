@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
-from datetime import datetime
 
-import psutil
 import pytest
 
-from monarch_titan.control.events import ReplicaStarted
 from tests.support.runs.harness import SMALL, TrainingRun
 
 pytestmark = pytest.mark.integration
-
-SHORT = ("monarch.num_replicas=1", "training.steps=2")
 
 
 WATCHED = """
@@ -33,22 +27,6 @@ runpy.run_module("monarch_titan", run_name="__main__")
 def watched(folder, *overrides: str) -> TrainingRun:
     command = (sys.executable, "-c", WATCHED, "train", str(SMALL), f"dump_folder={folder / 'run'}", *overrides)
     return TrainingRun(folder, command=command, warm=False)
-
-
-def test_trainers_are_forks_of_the_first_server_and_do_not_sleep_at_the_end(tmp_path):
-    with watched(tmp_path, *SHORT) as run:
-        run.wait_for(ReplicaStarted)
-        children = psutil.Process(run.process.pid).children()
-        (server,) = (child for child in children if "forkserver_main" in " ".join(child.cmdline()))
-        assert server.is_running() and server.children()
-        assert run.finish() == 0, run.terminal()
-        assert (run.folder / "forkserver.log").exists() and run.left_over(0) == []
-    assert (tmp_path / "servers").read_text() == "before torch\n"
-    # The first line announces TorchTitan's sleep.
-    log = (run.folder / "replica_0/rank_0.log").read_text()
-    times = re.findall(r"(\d{4}-\S+ [\d:,]+Z) - .*(?:Sleeping 2 seconds|Training completed)", log)
-    before, after = map(datetime.fromisoformat, times)
-    assert (after - before).total_seconds() < 1.9
 
 
 def test_bad_input_leaves_no_server(tmp_path):

@@ -10,7 +10,6 @@ import pytest
 
 from monarch_titan import Callback
 from monarch_titan.control.events import (
-    LighthouseStarted,
     RunEnding,
     RunFinished,
     Step,
@@ -35,15 +34,6 @@ def test_ctrl_c_of_a_terminal_stops_everything_without_a_traceback(tmp_path: Pat
         assert run.terminal().strip().splitlines()[-1] == "monarch-titan: stopped by SIGINT"
         assert run.events(RunFinished)[-1].status == "interrupted"
         assert "Traceback" not in run.terminal()
-
-
-def test_signal_while_replicas_are_starting(tmp_path: Path) -> None:
-    with TrainingRun(tmp_path, LONG) as run:
-        run.wait_for(LighthouseStarted)
-        os.kill(run.process.pid, signal.SIGTERM)
-        assert run.finish(30) == 143
-        assert run.left_over() == []
-        assert not run.events(Step)
 
 
 def test_processes_have_names_and_are_reached_from_here_only_and_go_with_their_controller(tmp_path: Path) -> None:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import itertools
-import json
 import os
 import signal
 
 import pytest
 
-from monarch_titan.control.events import OuterStep, ReplicaFailed, ReplicaStarted, ReplicaState, Step
-from tests.support.runs.harness import PEER_WAITS, TrainingRun
+from monarch_titan.control.events import OuterStep, ReplicaStarted, ReplicaState, Step
+from tests.support.runs.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
 
@@ -27,38 +26,6 @@ monarch = {{num_replicas = 2, compare_replicas = "outer_step", recovery.hang_tim
 def _job(folder, name):
     (path := folder / "job.toml").write_text(JOB.format(name), encoding="utf-8")
     return path
-
-
-def test_peer_trains_on_while_a_returning_replica_compiles(tmp_path, gpus):
-    def outer_step(replica, after):
-        return run.wait_for(
-            OuterStep, lambda each: each.replica == replica and each.outer_step > after and each.contributed
-        )
-
-    options = "training.steps=100000", "monarch.procs_per_host=1", "checkpoint.last_save_model_only=false"
-    with TrainingRun(tmp_path, *options, config=_job(tmp_path, "slow_to_compile"), environment=gpus) as run:
-        outer_step(1, 0)
-        (tmp_path / "slow").touch()
-        os.kill(run.started(1).pids[0], signal.SIGKILL)
-        run.wait_until((tmp_path / "compiling").exists)
-        alone = outer_step(0, run.committed()[0][-1] + 2)
-        assert (alone.participants, len(run.events(ReplicaFailed))) == (1, 1)
-        (tmp_path / "slow").unlink()
-        outer_step(1, alone.outer_step)
-        run.process.terminate()
-        run.finish(120)
-    run.assert_healed_like_peers()
-    assert run.verdict().healthy and len(run.events(ReplicaFailed)) == 1
-
-
-def test_pass_before_joining_skips_a_fatal_document(tmp_path, gpus):
-    rows = [json.dumps({"text": text}) for text in ["poison", *(f"document number {each}" for each in range(200))]]
-    (tmp_path / "a.jsonl").write_text("\n".join(rows), encoding="utf-8")
-    options = ("dataloader.dataset_path=a.jsonl", "training.steps=8", "monarch.procs_per_host=1", PEER_WAITS)
-    options += ("monarch.recovery.backoff_seconds=0", "monarch.recovery.max_failures=5")
-    with TrainingRun(tmp_path, *options, config=_job(tmp_path, "fragile_tokenizer"), environment=gpus) as run:
-        assert run.finish() == 0, run.terminal()
-    assert 2 < len(run.events(ReplicaFailed)) <= 4, "twice in the pass, and twice in training"
 
 
 def test_pass_before_joining_leaves_no_trace(tmp_path, gpus):

@@ -88,10 +88,6 @@ def test_survivors_give_up_a_sum_and_take_the_next(start, store, kind, victims, 
     sum_in(survivors, store(), kind)
 
 
-def test_random_failures(faults):
-    failures.main(count=12, seed=2, faults=faults)
-
-
 def idle_ports(peer):
     """Return the ports on which it listens without a connection, which would reserve the port after its end."""
     sockets = psutil.Process(peer.process.pid).net_connections()

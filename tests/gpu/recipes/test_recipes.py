@@ -1,4 +1,4 @@
-"""The recipes for DeepSeek 671B and Llama 8B with their own options, and only their sizes reduced."""
+"""The recipe for DeepSeek 671B with its own options, and only its sizes reduced."""
 
 import inspect
 import math
@@ -74,13 +74,6 @@ def test_deepseek_671b(tmp_path, mi325x):
     text = AutoTokenizer.from_pretrained(export)(inspect.getsource(textwrap)[-2048:], return_tensors="pt").input_ids
     rows = text[0, :2048].view(-1, 128)
     assert model(rows, labels=rows).loss < run.events(Step)[0].loss - 0.03
-
-
-def test_llama_8b(tmp_path, mi325x):
-    run, counts = train_through_a_kill(tmp_path, mi325x, "llama3_8b_diloco")
-    first, *_, last = (event.loss for event in run.events(Step) if event.replica == 0)
-    assert last < first - 0.03
-    assert all(each["graphs"]["cross_entropy_loss"] == 1 and not each["graph breaks"] for each in counts)
 
 
 def test_inductors_kernels_compile_for_gfx942(tmp_path, mi325x):

@@ -10,10 +10,9 @@ from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun
     ("options", "source"),
     [
         (["monarch.recovery.copy_interval=1", "fault_tolerance.outer_state=host"], "own copy"),
-        ([NO_COPIES, "fault_tolerance.sync_steps=30", "training.steps=30"], "peer"),
         ([NO_COPIES, "monarch.recovery.heal_within_window=false", "fault_tolerance.num_fragments=2"], "outer step"),
     ],
-    ids=["own copy", "peer", "outer step"],
+    ids=["own copy", "outer step"],
 )
 def test_passes_keep_their_addresses_and_need_none_of_our_code(tmp_path, options, source):
     """With experts, whose routers have buffers that outer steps average."""

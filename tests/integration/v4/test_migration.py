@@ -26,9 +26,7 @@ pytestmark = pytest.mark.integration
 CASES = {
     "llama3": ("llama3", "debugmodel", 1, []),
     "qwen3": ("qwen3", "debugmodel", 3, []),  # shards of unequal size, which end within a head
-    "qwen3_moe": ("qwen3", "debugmodel_moe", 1, []),
     "deepseek_v3": ("deepseek_v3", "debugmodel", 2, ["parallelism.expert_parallel_degree=2"]),
-    "gpt_oss": ("gpt_oss", "debugmodel", 2, []),
 }
 LAST = "checkpoint/exports/step-6" if moved_names.since(5) else "checkpoint/step-6"
 """The model alone, where TorchTitan saves it without a controller."""

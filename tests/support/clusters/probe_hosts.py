@@ -37,12 +37,6 @@ def add_fast_network(names: list[str]) -> None:
         ip("-n", SWITCH, "link", "show", f"fabric{number}")
 
 
-def break_link(names: list[str], first: int, second: int) -> None:
-    """Make connections between two hosts on the fast network fail at once."""
-    for source, target in ((first, second), (second, first)):
-        ip("-n", names[source], "route", "add", "unreachable", fast_address(target))
-
-
 def sent_bytes(name: str, interface: str) -> int:
     with ThreadPoolExecutor(1, initializer=enter, initargs=(f"/run/netns/{name}",)) as thread:
         return thread.submit(transmitted, interface).result()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from pathlib import Path
 
 import torch
@@ -89,12 +88,3 @@ class Damage(mt.Callback):
             return parameter if self._target == "weight" else parameter.grad
         states = (optimizer.state for optimizer in self.trainer.optimizers.optimizers)
         return next(state[parameter][self._target] for state in states if parameter in state)
-
-
-class Flaky(mt.Callback):
-    """Makes the first launch of replica 1 compute another result each time that it runs the model."""
-
-    def on_begin(self):
-        if (self.trainer.context.replica, self.trainer.context.attempt) == (1, 0):
-            factors = itertools.count(1, 0.01)
-            self.trainer.model_parts[0].norm.register_forward_hook(lambda _, __, output: output * next(factors))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import importlib
 import os
-import signal
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,7 +18,6 @@ from monarch_titan.diloco import outer_state
 from monarch_titan.quorum.manager import ReplicaManager
 from monarch_titan.quorum.memory_headroom import MemoryHeadroom
 from monarch_titan.titan import installed
-from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.training.callbacks import Callback
 
 _patches = contextlib.ExitStack()
@@ -75,22 +73,6 @@ def _compile_on_cue():
 def slow_to_compile():
     """The same layers. The first pass of a process lasts as long as a file ``slow`` exists."""
     return _config(config_registry.deepseek_v3_debug_diloco(), "slow_to_compile", _compile_on_cue)
-
-
-def _crash_on_poison():
-    encode = ByteTokenizer.encode
-
-    def crashing(self, text, *arguments, **keywords):
-        if "poison" in text and "RANK" in os.environ:
-            os.kill(os.getpid(), signal.SIGKILL)
-        return encode(self, text, *arguments, **keywords)
-
-    ByteTokenizer.encode = crashing
-
-
-def fragile_tokenizer():
-    """Its process dies of a document with the word poison."""
-    return _config(config_registry.llama3_debug_diloco(), "fragile_tokenizer", _crash_on_poison)
 
 
 def _note_pins_and_quorums():

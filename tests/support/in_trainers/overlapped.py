@@ -32,10 +32,6 @@ def tied():
     return config
 
 
-def deepseek_v3():
-    return _named(small.deepseek_v3(), "deepseek_v3")
-
-
 class BucketNotes(mt.Callback):
     """Gives each layer a bucket, and writes a rank's notes on all its sums to ``buckets_REPLICA_RANK``."""
 

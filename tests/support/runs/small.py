@@ -12,7 +12,6 @@ from monarch_titan.titan.configuration.registry import BYTE_TOKENIZER
 from monarch_titan.training.trainer import MonarchTrainer, as_monarch
 from tests.support import titan
 from tests.support.in_trainers.faulty import FaultyDataLoader
-from tests.support.in_trainers.networked import NetworkedTrainer, trained_by
 from tests.support.titan import debug_config, narrow
 
 
@@ -34,11 +33,6 @@ def deepseek_v3() -> MonarchTrainer.Config:
 def plain_deepseek_v3() -> Trainer.Config:
     """The same with layers for a pipeline, and nothing of ours."""
     return narrow(debug_config("deepseek_v3", layers=4), divisor=2)
-
-
-def llama3_networked() -> NetworkedTrainer.Config:
-    """``llama3``, each replica in a network namespace of its own."""
-    return trained_by(NetworkedTrainer.Config, _trained(_llama3(), "llama3_networked"))
 
 
 def plain_llama3() -> Trainer.Config:

@@ -16,6 +16,7 @@ from monarch_titan.control import events
 from monarch_titan.control.events import (
     Event,
     ObserverFailed,
+    ReplicaStarted,
     RunFinished,
     Step,
     WriteFailed,
@@ -136,6 +137,10 @@ def test_names_are_those_that_other_tools_know():
     assert sorted(Event.kinds) == sorted(NAMES)
 
 
+def test_name_is_the_class_in_snake_case():
+    assert [Event.kinds[name].__name__ for name in NAMES] == [name.title().replace("_", "") for name in NAMES]
+
+
 def test_no_event_class_is_left_out():
     defined = {value for value in vars(events).values() if isinstance(value, type) and issubclass(value, Event)}
     assert defined - {Event} == set(Event.kinds.values())
@@ -147,6 +152,29 @@ def test_event_is_read_back_as_it_was_written(name):
     line = to_json(event)
     assert "\n" not in line
     assert from_json(line) == event
+
+
+def test_time_and_name_come_first():
+    assert to_json(step()).startswith('{"time": 1.5, "event": "step", "replica": 0, ')
+
+
+def test_time_is_told_to_the_millisecond():
+    assert json.loads(to_json(step(time=1.23456)))["time"] == 1.235
+
+
+def test_event_knows_when_it_happened():
+    before, event, after = (RunFinished(status="succeeded", seconds=1.0) for _ in range(3))
+    assert before.time <= event.time <= after.time
+
+
+def test_ranks_are_numbers_again():
+    line = to_json(ReplicaStarted(replica=1, attempt=0, pids={0: 100, 1: 101}, actor_pid=99))
+    assert json.loads(line)["pids"] == {"0": 100, "1": 101}
+    assert from_json(line).pids == {0: 100, 1: 101}
+
+
+def test_loss_that_is_no_number_is_read_back():
+    assert math.isnan(from_json(to_json(step(loss=math.nan))).loss)
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -270,6 +298,12 @@ def test_observer_can_log_what_follows_from_an_event(tmp_path):
     assert lines(tmp_path / "events.jsonl") == seen
 
 
+def test_loss_that_is_not_finite_is_null_in_the_file() -> None:
+    line = to_json(Step(replica=0, step=1, loss=float("nan"), tokens=1, seconds=1.0))
+    assert json.loads(line, parse_constant=lambda _: pytest.fail("not JSON"))["loss"] is None
+    assert math.isnan(from_json(line).loss)
+
+
 def test_number_that_is_not_finite_is_null_at_any_depth() -> None:
     traffic = {"NaN": {"error": -math.inf, "bytes": 0.1}}
     line = to_json(Step(replica=0, step=1, loss=1.0, tokens=1, seconds=1.0, float8=traffic))
@@ -322,6 +356,19 @@ def test_disk_that_stays_full_takes_no_more_and_more_memory(tmp_path, monkeypatc
     written = [from_json(line) for line in disk.held.decode().splitlines()]
     assert len(disk.held) < 2000
     assert isinstance(written[-2], RunFinished) and written[-1].step == 101
+
+
+def test_disk_that_is_full_again_is_told_of_again(tmp_path):
+    seen: list[Event] = []
+    log = EventLog(tmp_path / "events.jsonl")
+    log.react(seen.append)
+    disk = log._file = FullDisk(0)
+    log(step())
+    disk.room = 10_000
+    log(step())
+    disk.room = 0
+    log(step())
+    assert sum(isinstance(event, WriteFailed) for event in seen) == 2
 
 
 def test_half_a_line_that_a_full_disk_has_left_is_not_gone_on_with(tmp_path):

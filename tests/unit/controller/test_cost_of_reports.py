@@ -2,7 +2,12 @@
 
 import gc
 import itertools
+import sys
+import tracemalloc
 
+import pytest
+
+from monarch_titan.control.events import ReplicasDiffer
 from monarch_titan.control.trainer_reports import OuterStepCommitted, QuorumFormed, QuorumRequested, WindowTimed
 from monarch_titan.controller.replica_record import ReplicaRecord
 from tests.support.controller import fail, state, train
@@ -20,6 +25,53 @@ def outer_step(replicas, ranks, first_lineage="same"):
         position = {"shard": each["replica"], "batches": 20, "data": None}
         messages.append(OuterStepCommitted(**each, **position, outer_step=1, lineage=lineage))
     return messages + [state(replica, 1, rank=rank) for rank, replica in places]
+
+
+def lines_per_rank(replicas, ranks, first_lineage):
+    """Count the lines of Python that an outer step runs in the controller."""
+    lines = 0
+
+    def trace(_frame, event, _argument):
+        nonlocal lines
+        if event == "line":
+            lines += 1
+        return trace
+
+    async def scenario(run):
+        messages = outer_step(replicas, ranks, first_lineage)
+        previous = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            for message in messages:
+                run.controller.receive(message)
+        finally:
+            sys.settrace(previous)
+
+    run = train(scenario, num_replicas=replicas, ranks=ranks)
+    assert [each.wrong for each in run.events(ReplicasDiffer)] == ([] if first_lineage == "same" else [[0]])
+    return lines / (replicas * ranks)
+
+
+@pytest.mark.parametrize("first_lineage", ["same", "other"])
+@pytest.mark.parametrize(("replicas", "ranks"), [(64, 8), (8, 64)])
+def test_lines_per_rank_do_not_grow_with_the_run(replicas, ranks, first_lineage):
+    assert lines_per_rank(replicas, ranks, first_lineage) < 1.1 * lines_per_rank(8, 8, first_lineage)
+
+
+def test_commit_does_not_copy_the_earlier_reports():
+    """A copy of a set is a single line, but shows in the memory."""
+
+    async def scenario(run):
+        *earlier, last = (each for each in outer_step(32, 32) if isinstance(each, OuterStepCommitted))
+        for report in earlier:
+            run.controller.receive(report)
+        tracemalloc.start()
+        run.controller.receive(last)
+        _, peak = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+        assert peak < 8 * len(earlier)
+
+    train(scenario, num_replicas=32, ranks=32)
 
 
 def test_times_of_ranks_are_dropped_when_their_replica_has_arrived():

@@ -19,7 +19,7 @@ from monarch_titan.control.events import (
     ReplicaStarted,
     Step,
 )
-from monarch_titan.control.fault_injection import FaultInjector, FaultOptions, ScheduledFault
+from monarch_titan.control.fault_injection import KINDS, FaultInjector, FaultOptions, ScheduledFault
 from tests.simulators.histories.clock import VirtualTime
 
 FIRST, SECOND = {0: 100, 1: 101}, {0: 200, 1: 201}
@@ -71,6 +71,12 @@ def test_signal_goes_to_the_rank_at_the_step(processes):
     assert processes.sent == [(101, SIGKILL)]
 
 
+def test_what_was_done_is_logged(processes):
+    (event,) = inject("SIGSTOP replica 1 rank 0 at step 2", events=[started(1, FIRST), step(1, 2)])
+    assert isinstance(event, FaultInjected)
+    assert (event.replica, event.rank, event.step, event.pid, event.signal) == (1, 0, 2, 100, "SIGSTOP")
+
+
 def test_step_that_is_not_reported_is_made_up_for_at_the_next(processes):
     (event,) = inject("SIGKILL replica 1 rank 0 at step 2", events=[started(1, FIRST), step(1, 10)])
     assert event.step == 10
@@ -94,6 +100,12 @@ def test_respawned_process_is_hit_and_not_the_old_one(processes):
     faults = ["SIGKILL replica 1 rank 0 at step 2", "SIGKILL replica 1 rank 0 at step 4"]
     inject(*faults, events=[started(1, FIRST), step(1, 2), started(1, SECOND, attempt=1), step(1, 4)])
     assert processes.sent == [(100, SIGKILL), (200, SIGKILL)]
+
+
+def test_several_faults_at_one_step_are_all_injected(processes):
+    faults = [f"SIGKILL replica 1 rank {rank} at step 2" for rank in range(2)]
+    inject(*faults, events=[started(1, FIRST), step(1, 2)])
+    assert processes.sent == [(100, SIGKILL), (101, SIGKILL)]
 
 
 def test_process_that_has_just_died_leaves_the_fault_to_its_successor(processes):
@@ -165,6 +177,10 @@ def test_random_faults_come_as_often_as_they_are_to_and_the_same_ones_for_a_seed
     assert processes.sent != sent
 
 
+def test_random_faults_are_of_the_kinds_that_are_asked_for(processes):
+    assert {fault.signal for fault in times(40.0, kinds=["SIGSTOP", "SIGSEGV"])} == {"SIGSTOP", "SIGSEGV"}
+
+
 def test_replica_that_has_failed_is_not_hit_again_before_it_is_back(processes):
     gone = ReplicaFailed(replica=0, attempt=0, rank=0, step=1, cause="", log="", action="respawn")
     assert inject("SIGKILL replica 0 at step 2", events=[started(0, FIRST), gone, step(0, 2)]) == []
@@ -175,3 +191,7 @@ def test_replica_that_has_left_is_not_hit(processes):
     left = ReplicaLeft(replica=0, attempt=0)
     assert inject("SIGKILL replica 0 at step 2", events=[started(0, FIRST), left, step(0, 2)]) == []
     assert processes.sent == []
+
+
+def test_every_kind_can_be_scheduled():
+    assert all(ScheduledFault.parse(f"{kind} at step 1").kind == kind for kind in KINDS)

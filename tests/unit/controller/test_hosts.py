@@ -79,6 +79,18 @@ def test_replica_whose_hosts_come_late_heals_from_those_who_have_trained(queue):
     assert train(scenario, setup=setup).reason is None
 
 
+def test_replica_whose_hosts_come_before_anybody_has_trained_begins_like_the_others(queue):
+    come, setup = queue
+
+    async def scenario(run):
+        await asyncio.sleep(0.01)
+        come.set()
+        await asyncio.sleep(0.01)
+        assert not run[2].launch.sources.heals
+
+    assert train(scenario, setup=setup).reason is None
+
+
 def test_replica_that_is_queued_is_no_peer_to_heal_from_and_nobody_waits_for_it(queue):
     _, setup = queue
 
@@ -87,6 +99,18 @@ def test_replica_that_is_queued_is_no_peer_to_heal_from_and_nobody_waits_for_it(
 
     run = train(scenario, setup=setup)
     assert run.reason is None and {replica.launch.replica for replica in run.replicas} == {0, 1}
+
+
+def test_run_that_fails_while_a_replica_is_queued_leaves_nothing(queue):
+    _, setup = queue
+
+    async def scenario(run):
+        await asyncio.sleep(0.01)
+        run[0].commit(1)
+        await fail(run, 0)
+        await fail(run, 1)
+
+    assert "left to heal from" in train(scenario, setup=setup).reason
 
 
 def test_spare_keeps_its_hosts_and_the_dead_replica_returns_its_own():

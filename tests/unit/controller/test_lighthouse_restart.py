@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -10,9 +11,10 @@ import pytest
 from monarch_titan.control.events import LighthouseFailed, ReplicaFailed
 from monarch_titan.control.restart_policy import RecoveryPolicy
 from monarch_titan.controller.lighthouse_restart import LighthouseSupervisor
+from monarch_titan.runtime import tasks
 from monarch_titan.runtime.tasks import ConditionSignal, first_result
 from tests.simulators.histories.clock import VirtualTime
-from tests.support.controller import fail, policy, settle, train
+from tests.support.controller import RESPAWN, START, FakeReplica, fail, policy, settle, train
 
 
 def test_lighthouse_that_dies_is_restarted_under_the_next_number():
@@ -55,6 +57,19 @@ def test_death_of_the_lighthouse_is_told_before_what_is_left_of_it_is_stopped():
     train(scenario)
 
 
+def test_replica_that_is_being_stopped_is_not_told():
+    async def scenario(run):
+        dying = run[1]
+        dying.may_stop.clear()
+        await fail(run, 1)
+        run.lighthouses[0].died.set_result("")
+        await settle()
+        assert dying.lighthouse_attempt == 0
+        dying.may_stop.set()
+
+    assert train(scenario)[1].launch.lighthouse_attempt == 1
+
+
 def test_replica_launched_during_the_restart_learns_of_it():
     async def scenario(run):
         launching = asyncio.Event()
@@ -75,6 +90,43 @@ def test_replica_launched_during_the_restart_learns_of_it():
 
 
 @pytest.mark.parametrize("answer", ["never", "error"])
+def test_replica_launched_during_the_restart_trains_even_if_it_does_not_answer(answer, impatient, monkeypatch):
+    launching = asyncio.Event()
+
+    async def wait(_):
+        await launching.wait()
+
+    async def scenario(run):
+        run.before_launch = wait
+        await fail(run, 1)
+        run.lighthouses[0].died.set_result("")
+        await settle()
+        monkeypatch.setattr(FakeReplica, "hear_of_lighthouse", {"never": never, "error": refuse}[answer])
+        launching.set()
+        while not run[1].runs:
+            await asyncio.sleep(0.001)
+
+    async def never(*_):
+        await asyncio.Event().wait()
+
+    async def refuse(*_):
+        raise ConnectionError("gone")
+
+    run = train(scenario)
+    assert run.actions(1) == [START, RESPAWN]
+    assert run.reason is None
+
+
+def test_replica_launched_after_the_restart_is_launched_with_its_number():
+    async def scenario(run):
+        run.lighthouses[0].died.set_result("")
+        await settle()
+        await fail(run, 1)
+
+    assert train(scenario)[1].launch.lighthouse_attempt == 1
+
+
+@pytest.mark.parametrize("answer", ["never", "error"])
 def test_replica_that_does_not_answer_does_not_hold_up_the_lighthouse(answer, impatient):
     async def mute(_: int) -> None:
         if answer == "error":
@@ -89,6 +141,22 @@ def test_replica_that_does_not_answer_does_not_hold_up_the_lighthouse(answer, im
 
     run = train(scenario)
     assert [run[0].lighthouse_attempt, run[2].lighthouse_attempt] == [1, 1]
+
+
+def test_call_that_takes_long_keeps_neither_the_loop_nor_the_process():
+    """As reading a checkpoint does, while Ctrl-C is to be heard."""
+    over = threading.Event()
+
+    async def interrupted():
+        assert await tasks.run_in_thread(lambda: 3) == 3
+        with pytest.raises(ZeroDivisionError):
+            await tasks.run_in_thread(lambda: 1 / 0)
+        async with asyncio.timeout(0.01):
+            await tasks.run_in_thread(over.wait)
+
+    with pytest.raises(TimeoutError):
+        asyncio.run(interrupted())  # which waits for threads of asyncio's own
+    over.set()
 
 
 def refuse_lighthouses(*attempts):

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
 import re
 
 import pytest
 
-from monarch_titan.control.events import ReplicaFailed, ReplicaLost
+from monarch_titan.control.events import ReplicaFailed, ReplicaLost, Step
 from monarch_titan.control.restart_policy import Action, RecoveryPolicy
-from tests.support.controller import REALLOCATE, RESPAWN, START, fail, policy, settle, train
+from tests.support.controller import REALLOCATE, RESPAWN, START, fail, nothing, policy, settle, train
 
 
 def test_failed_replica_is_respawned_then_reallocated():
@@ -21,6 +22,12 @@ def test_failed_replica_is_respawned_then_reallocated():
 def test_replica_that_had_no_part_of_the_checkpoint_is_no_peer_to_heal_from():
     assert "no other replica is left to heal from" in train(lambda run: fail(run, 1), without_state=[0, 2]).reason
     assert train(lambda run: fail(run, 0), without_state=[0, 2]).reason is None
+
+
+def test_attempts_are_counted():
+    run = train(lambda run: fail(run, 1, times=2))
+    assert [replica.launch.attempt for replica in run.replicas if replica.launch.replica == 1] == [0, 1, 2]
+    assert [event.attempt for event in run.events(ReplicaFailed)] == [0, 1]
 
 
 def test_replica_is_given_up_and_the_others_finish():
@@ -44,6 +51,12 @@ def test_run_fails_when_too_few_replicas_are_left():
 def test_every_replica_counts_where_all_are_needed():
     run = train(lambda run: fail(run, 1), min_replicas=3, policy=policy(max_failures=1))
     assert run.reason.startswith("2 of 3 replicas left, monarch.min_replicas is 3;")
+
+
+def test_replica_that_can_come_back_does_not_end_a_run_that_needs_all():
+    run = train(lambda run: fail(run, 1), min_replicas=3)
+    assert run.actions(1) == [START, RESPAWN]
+    assert run.reason is None
 
 
 def test_outer_step_of_its_own_sets_the_failures_in_a_row_back():
@@ -107,6 +120,18 @@ def test_policy_of_ones_own_knows_the_cause_and_does_not_end_the_run():
     ]
 
 
+def test_failure_names_replica_rank_step_cause_and_log():
+    async def scenario(run):
+        run.controller.receive(Step(replica=1, step=7, loss=2.0, tokens=10, seconds=1.0))
+        run[1].fail("killed by SIGKILL", rank=1)
+        await settle()
+
+    (failed,) = train(scenario, ranks=2).events(ReplicaFailed)
+    assert dataclasses.replace(failed, time=0.0) == ReplicaFailed(
+        time=0.0, replica=1, attempt=0, rank=1, step=7, cause="killed by SIGKILL", log="a.log", action="respawn"
+    )
+
+
 def test_failure_after_healing_is_at_the_step_of_the_peers():
     async def scenario(run):
         run[1].commit(2, contributed=False, saves=True)
@@ -132,6 +157,20 @@ def test_exception_of_a_replica_is_a_failure_told_in_one_line(error, cause):
     (failed,) = run.events(ReplicaFailed)
     assert re.fullmatch(cause, failed.cause)
     assert run.actions(1) == [START, RESPAWN]
+
+
+def test_launch_that_raises_is_a_failure():
+    async def refuse_once(launch):
+        if (launch.replica, launch.attempt) == (1, 0):
+            raise OSError("no host")
+
+    def setup(run):
+        run.before_launch = refuse_once
+
+    run = train(nothing, setup=setup)
+    assert [(event.replica, event.cause) for event in run.events(ReplicaFailed)] == [(1, "OSError: no host")]
+    assert run.actions(1) == [RESPAWN]
+    assert run.reason is None
 
 
 def test_failure_is_told_before_what_is_left_of_the_replica_is_stopped():

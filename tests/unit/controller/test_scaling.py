@@ -18,7 +18,7 @@ from monarch_titan.control.folder.requests import RequestRefused
 from monarch_titan.control.restart_policy import Action
 from monarch_titan.control.trainer_reports import SaveStarted
 from monarch_titan.options.sections import Monarch
-from tests.support.controller import Run, fail, policy, settle, train
+from tests.support.controller import Run, SavedSteps, fail, policy, settle, train
 
 
 def majority(replicas: int) -> int:
@@ -100,6 +100,14 @@ def test_run_that_ends_early_is_not_scaled():
     train(scenario)
 
 
+def test_as_many_as_there_are_change_nothing():
+    async def scenario(run):
+        assert run.controller.scale(3, "a test") == "it has 3 replicas"
+        await settle()
+
+    assert train(scenario).events(Scaled) == []
+
+
 def test_replica_that_has_joined_only_now_is_no_peer_to_heal_from():
     async def scenario(run):
         await scale(run, 2)
@@ -107,6 +115,15 @@ def test_replica_that_has_joined_only_now_is_no_peer_to_heal_from():
 
     run = train(scenario, num_replicas=1, min_replicas=1, max_replicas=2)
     assert "left to heal from" in run.reason
+
+
+def test_replica_that_has_joined_and_healed_is_a_peer_to_heal_from():
+    async def scenario(run):
+        await scale(run, 2)
+        run[1].form(has_state=True)
+        await fail(run, 0)
+
+    assert train(scenario, num_replicas=1, min_replicas=1, max_replicas=2).reason is None
 
 
 def test_quorum_needs_the_new_majority_once_the_replicas_have_their_state():
@@ -134,6 +151,16 @@ def test_replica_that_cannot_join_costs_the_others_nothing():
     run = train(scenario, num_replicas=2, max_replicas=3, replicas_needed=majority, policy=policy(max_failures=2))
     assert [event.replica for event in run.events(ReplicaLost)] == [2]
     assert run.reason is None
+
+
+def test_replica_that_was_given_up_is_tried_again():
+    async def scenario(run):
+        await fail(run, 2, times=2)
+        assert run[2].stopped
+        await scale(run, 3)
+        assert run[2].launch.attempt == 2 and not run[2].stopped
+
+    assert train(scenario, policy=policy(max_failures=2)).reason is None
 
 
 # Replicas leave ------------------------------------------------------------------------------------------------------
@@ -222,6 +249,19 @@ def test_replicas_that_leave_together_do_not_count_on_each_other():
     assert run.reason is None
 
 
+def test_replica_that_is_wanted_again_in_the_moment_it_leaves_is_launched_again():
+    async def scenario(run):
+        await scale(run, 2)
+        for replica in range(3):
+            run[replica].commit(1)
+        await asyncio.sleep(0)
+        run.controller.scale(3, "a test")
+        await settle()
+        assert not run[2].stopped
+
+    assert train(scenario).reason is None
+
+
 def test_replica_that_fails_while_it_is_to_leave_is_not_relaunched():
     async def scenario(run):
         await scale(run, 2)
@@ -233,6 +273,27 @@ def test_replica_that_fails_while_it_is_to_leave_is_not_relaunched():
     assert run.events(ReplicaLost) == []
     assert [event.replica for event in run.events(ReplicaLeft)] == [2]
     assert run.reason is None
+
+
+def test_replica_that_waits_for_its_relaunch_is_not_relaunched():
+    async def scenario(run):
+        await fail(run, 2, times=2)
+        await scale(run, 2)
+        await asyncio.sleep(0.05)
+        assert len(launched(run)) == 4
+
+    assert train(scenario, policy=policy(backoff_seconds=0.03)).reason is None
+
+
+def test_others_do_not_wait_at_the_end_for_one_that_is_to_leave():
+    async def scenario(run):
+        await scale(run, 2)
+        run[0].finish()
+        run[1].finish()
+        await settle()
+        assert run[2].stopped and run[0].released
+
+    assert train(scenario).reason is None
 
 
 def test_replica_that_left_joins_again_where_it_was():
@@ -247,6 +308,27 @@ def test_replica_that_left_joins_again_where_it_was():
         assert launch.positions == {2: {0: {20: "0.1.0", 40: "0.2.0"}}}
 
     assert train(scenario).reason is None
+
+
+def test_replica_that_is_wanted_again_before_it_has_left_stays():
+    async def scenario(run):
+        await scale(run, 2)
+        await scale(run, 3)
+        await commit(run, 1, 0, 1, 2)
+        assert not run[2].stopped and run[2].launch.attempt == 0
+
+    run = train(scenario)
+    assert run.events(ReplicaLeft) == []
+
+
+def test_only_replica_left_of_two_is_not_taken_for_one_that_restarts_alone():
+    async def scenario(run):
+        await scale(run, 2)
+        run[1].form(has_state=True)
+        await fail(run, 0)
+        assert run[0].launch.sources.heals
+
+    assert train(scenario, num_replicas=1, min_replicas=1, max_replicas=2, checkpoints=SavedSteps()).reason is None
 
 
 def test_replica_that_is_scaled_away_before_its_launch_is_no_peer_to_heal_from():

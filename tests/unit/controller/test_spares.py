@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from unittest.mock import AsyncMock, Mock
 
+import pytest
+
 from monarch_titan.control.events import LighthouseFailed, ReplicaFailed, SpareFailed, SpareReady
 from monarch_titan.control.restart_policy import Action
 from monarch_titan.controller import spares
@@ -75,6 +77,28 @@ def test_next_spare_is_launched_when_the_last_one_is_past_its_start():
     assert train(scenario, spares=1).reason is None
 
 
+def test_next_spare_is_launched_when_the_one_that_took_a_place_fails_at_once():
+    async def scenario(run):
+        await be_ready(run)
+        await fail(run, 1)
+        assert run[1].spare == 0
+        await fail(run, 1)
+        assert run[1] is run.spares[1], "launched while the first was being stopped"
+        assert waiting(run) == []
+
+    assert train(scenario, spares=1).reason is None
+
+
+def test_spare_that_has_taken_a_place_fails_as_a_replica():
+    async def scenario(run):
+        await be_ready(run)
+        await fail(run, 1, times=2)
+
+    run = train(scenario, spares=1)
+    assert [(event.replica, event.attempt) for event in run.events(ReplicaFailed)] == [(1, 0), (1, 1)]
+    assert run.events(SpareFailed) == []
+
+
 def test_two_that_fail_at_once_get_the_one_spare_and_an_ordinary_relaunch():
     async def scenario(run):
         await be_ready(run)
@@ -83,6 +107,35 @@ def test_two_that_fail_at_once_get_the_one_spare_and_an_ordinary_relaunch():
         await settle()
         assert sorted([run[1].spare, run[2].spare], key=str) == [0, None]
         assert len(run.replicas) == 5
+
+    assert train(scenario, spares=1).reason is None
+
+
+def test_two_that_fail_at_once_get_two_spares():
+    async def scenario(run):
+        await be_ready(run, 0)
+        await be_ready(run, 1)
+        run[1].fail()
+        run[2].fail()
+        await settle()
+        assert {run[1].spare, run[2].spare} == {0, 1}
+
+    assert train(scenario, spares=2).reason is None
+
+
+def test_ready_spare_is_preferred():
+    async def scenario(run):
+        await be_ready(run, 1)
+        await fail(run, 1)
+        assert run[1].spare == 1
+
+    assert train(scenario, spares=2).reason is None
+
+
+def test_spare_that_still_builds_itself_is_ahead_of_a_new_launch():
+    async def scenario(run):
+        await fail(run, 1)
+        assert run[1].spare == 0
 
     assert train(scenario, spares=1).reason is None
 
@@ -98,6 +151,20 @@ def test_spare_that_is_only_being_launched_is_not_waited_for():
     def setup(run):
         run.launched = asyncio.Event()
         run.before_spare = lambda _: run.launched.wait()
+
+    assert train(scenario, setup=setup, spares=1).reason is None
+
+
+def test_spares_are_launched_when_all_replicas_are():
+    async def scenario(run):
+        assert run.spares == []
+        run.launched.set()
+        await settle()
+        assert waiting(run) == [0]
+
+    def setup(run):
+        run.launched = asyncio.Event()
+        run.before_launch = lambda launch: run.launched.wait() if launch.replica == 2 else asyncio.sleep(0)
 
     assert train(scenario, setup=setup, spares=1).reason is None
 
@@ -164,6 +231,19 @@ def test_spare_that_does_not_answer_is_passed_over(monkeypatch):
     assert [event.cause for event in run.events(SpareFailed)] == ["it gave no answer within 0.01 s"]
 
 
+def test_spare_that_dies_while_it_is_given_its_place_is_passed_over():
+    async def scenario(run):
+        spare = await be_ready(run)
+        spare.may_be_assigned.clear()
+        await fail(run, 1)
+        spare.fail("it died")
+        await settle()
+        assert run[1].spare is None and run[1].launch.attempt == 1
+
+    run = train(scenario, spares=1)
+    assert [event.cause for event in run.events(SpareFailed)] == ["it died"]
+
+
 def test_spare_knows_the_lighthouse_of_the_moment():
     async def scenario(run):
         await be_ready(run)
@@ -173,6 +253,46 @@ def test_spare_knows_the_lighthouse_of_the_moment():
         assert run[1].spare == 0 and run[1].lighthouse_attempt == 1
 
     assert len(train(scenario, spares=1).events(LighthouseFailed)) == 1
+
+
+def test_lighthouse_that_dies_while_a_spare_is_given_its_place_is_announced_to_it():
+    async def scenario(run):
+        spare = await be_ready(run)
+        spare.may_be_assigned.clear()
+        await fail(run, 1)
+        run.lighthouses[0].died.set_result("killed")
+        await settle()
+        spare.may_be_assigned.set()
+        await settle()
+        assert run[1] is spare and spare.lighthouse_attempt == 1
+
+    assert train(scenario, spares=1).reason is None
+
+
+@pytest.mark.parametrize("turns", range(8))
+def test_run_cancelled_as_a_spare_fails_stops_everything(turns):
+    async def scenario(run):
+        run.spares[0].fail()
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        run.task.cancel()
+
+    with pytest.raises(asyncio.CancelledError):
+        train(scenario, spares=1)
+
+
+@pytest.mark.parametrize("turns", range(12))
+def test_run_cancelled_while_a_spare_takes_a_place_stops_everything(turns):
+    async def scenario(run):
+        (await be_ready(run)).may_be_assigned.clear()
+        run[1].fail()
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        run.spares[0].may_be_assigned.set()
+        run.task.cancel()
+
+    with pytest.raises(asyncio.CancelledError):
+        train(scenario, spares=1)
 
 
 def test_spare_that_is_being_assigned_outlives_the_request_for_it():

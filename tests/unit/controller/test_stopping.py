@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.controller import Run, differ, fail, nothing, settle, train
+from tests.support.controller import Run, differ, fail, nothing, policy, settle, train
 
 
 def cancel_after(scenario: Callable[[Run], Awaitable[None]], **options: Any) -> None:
@@ -20,6 +20,10 @@ def cancel_after(scenario: Callable[[Run], Awaitable[None]], **options: Any) -> 
 
     with pytest.raises(asyncio.CancelledError):
         train(then_cancel, **options)
+
+
+def test_cancelled_run_stops_everything():
+    cancel_after(nothing)
 
 
 @pytest.mark.parametrize("turns", range(12))
@@ -40,6 +44,36 @@ def test_run_cancelled_at_any_moment_of_its_start_stops_everything(turns):
         train(nothing, setup=setup)
 
 
+def test_run_cancelled_amid_launches_stops_those_that_are_up():
+    async def only_first(launch):
+        if launch.replica > 0:
+            await asyncio.Event().wait()
+
+    def setup(run):
+        run.before_launch = only_first
+
+    cancel_after(nothing, setup=setup)
+
+
+def test_run_cancelled_while_a_replica_is_being_stopped_stops_it_wholly():
+    async def scenario(run):
+        run[1].may_stop.clear()
+        await fail(run, 1)
+        asyncio.get_running_loop().call_later(0.005, run[1].may_stop.set)
+
+    cancel_after(scenario)
+
+
+def test_run_cancelled_while_a_dead_lighthouse_is_being_stopped_stops_it_wholly():
+    async def scenario(run):
+        run.lighthouses[0].may_stop.clear()
+        run.lighthouses[0].died.set_result("frozen")
+        await settle()
+        asyncio.get_running_loop().call_later(0.005, run.lighthouses[0].may_stop.set)
+
+    cancel_after(scenario)
+
+
 def test_run_cancelled_again_while_it_stops_still_stops_everything():
     async def scenario(run):
         for each in [*run.replicas, *run.lighthouses]:
@@ -49,6 +83,32 @@ def test_run_cancelled_again_while_it_stops_still_stops_everything():
         assert not run.task.done()
         for each in [*run.replicas, *run.lighthouses]:
             asyncio.get_running_loop().call_later(0.005, each.may_stop.set)
+
+    cancel_after(scenario)
+
+
+def test_run_cancelled_before_a_relaunch_stops_everything():
+    cancel_after(lambda run: fail(run, 1, times=2), policy=policy(backoff_seconds=60))
+
+
+def test_run_cancelled_while_the_lighthouse_restarts_stops_everything():
+    async def never(_):
+        await asyncio.Event().wait()
+
+    async def scenario(run):
+        run.before_lighthouse = never
+        run.lighthouses[0].died.set_result("")
+        await settle()
+
+    cancel_after(scenario)
+
+
+def test_run_cancelled_while_replicas_attend_stops_everything():
+    async def scenario(run):
+        run[0].quorum.clear()
+        run[0].finish()
+        run[1].ask()
+        await settle()
 
     cancel_after(scenario)
 

@@ -9,6 +9,7 @@ import lzma
 import os
 import random
 import shutil
+import time
 from dataclasses import replace
 
 import pyarrow
@@ -18,8 +19,11 @@ from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN
 from monarch_titan.config.loader import load
 from monarch_titan.data.file_ranges import fingerprint
 from monarch_titan.data.reading.text_files import Corpus
+from monarch_titan.data.selection import copies
+from monarch_titan.data.selection.manifest import read_manifest, write_manifest
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
+from monarch_titan.plugin.start_check import without_starting
 from monarch_titan.resume.data import list_data
 from monarch_titan.stored.data_files import released_files
 from monarch_titan.titan.text_loader import LocalTextDataLoader
@@ -123,12 +127,26 @@ def test_line_that_is_being_written_is_read_whole_by_a_later_start(run, tmp_path
     assert read == A
 
 
+def test_copy_of_a_file_is_not_trained_again(run, data):
+    first = Start(run, data)
+    first.read()
+    write(data, {"backup/m.jsonl": jsonl(A), "p.jsonl": jsonl(C)})
+    assert Start(run, data, before=first).read() == C
+
+
 def test_rows_that_were_converted_to_another_format_are_trained_once(run, data):
     first = Start(run, data)
     first.read()
     write(data, {"m.parquet": parquet(A), "p.jsonl": jsonl(["", *C]), "p.parquet": parquet(["", *C])})
     second = Start(run, data, before=first)
     assert second.read(5) + Start(run, data, before=second).read() == C
+
+
+def test_converted_array_is_trained_once(run, tmp_path):
+    data = write(tmp_path / "data", {"m.json": json.dumps([{"text": each} for each in A])})
+    first = Start(run, data)
+    first.read(5)
+    assert Start(run, write(data, {"m.parquet": parquet(A[:5])}), before=first).read() == A[5:]
 
 
 FORMS = {
@@ -160,6 +178,24 @@ def test_copy_that_appears_before_a_resume_is_ignored_unless_it_has_other_rows(r
         place = "text differs from" if ".txt" in copy else f"(line|row) {rows.index(C[0]) + 1} is not in"
         with pytest.raises(ConfigError, match=f"got {copy}, whose {place} {name}: move it away, and put only"):
             Start(run, write(data, {copy: FORMS[copy](rows)}), before=second)
+
+
+@pytest.mark.parametrize("case", OTHER_ROWS)
+@pytest.mark.parametrize(("name", "copy"), [("m.jsonl", "m.jsonl.gz"), ("m.jsonl", "m.json"), ("m.txt", "m.txt.gz")])
+def test_new_run_is_refused_a_copy_with_other_rows_also_under_torchrun(run, tmp_path, name, copy, case):
+    Start(run, data := write(tmp_path / "data", {each: FORMS[each](A) for each in (name, copy)}))
+    write(data, {copy: FORMS[copy](OTHER_ROWS[case])})
+    with pytest.raises(ConfigError, match=f"got {copy}, whose .* {name}: keep only one of the two"):
+        Start(run, data)
+    with pytest.raises(ConfigError, match=f"got {copy}, whose .* {name}: keep only one of the two"):
+        next(iter(build(LocalTextDataLoader.Config(dataset_path=str(data)))))
+
+
+def test_check_of_a_start_compares_the_copies(run, tmp_path):
+    data = write(tmp_path / "data", {"m.jsonl": jsonl(A), "m.jsonl.gz": gzip.compress(jsonl(A + C))})
+    config = load("llama3_debug", f"dump_folder={run}", f"dataloader.dataset_path={data}")
+    with without_starting(config) as start, pytest.raises(ConfigError, match="whose line 13 is not in"):
+        start.check_job()
 
 
 def test_run_of_0_7_0_is_refused_an_archive_that_it_has_ignored_despite_further_rows(tmp_path):
@@ -203,6 +239,43 @@ def test_copy_that_has_only_other_bytes_or_fewer_rows_is_ignored(tmp_path, case)
     assert [entry.name for entry in check_files(tmp_path).manifest[0].entries] == [name]
 
 
+@pytest.mark.parametrize("chat", [call(x=-2), [CHATS[0][0], CHATS[0][1] | {"reasoning_content": "R"}]])
+def test_copy_is_refused_if_its_chats_differ_only_in_calls_or_reasoning(tmp_path, chat):
+    write(tmp_path, {"m.jsonl": jsonl(CHATS, "messages"), "m.jsonl.gz": gzip.compress(jsonl([chat], "messages"))})
+    with pytest.raises(ConfigError, match="whose line 1 is not in"):
+        check_files(tmp_path)
+
+
+@pytest.mark.parametrize("name", ["m.old", "m.txt"])
+def test_copy_is_compared_with_an_original_that_has_got_another_ending(run, tmp_path, name):
+    first = Start(run, data := write(tmp_path / "data", {"m.jsonl": jsonl(A)}))
+    (data / "m.jsonl").rename(data / name)
+    assert Start(run, write(data, {"m.parquet": parquet(A)}), before=first).read() == A
+
+
+def test_copy_is_compared_with_what_is_trained_and_not_with_an_ignored_excerpt(run, tmp_path):
+    first = Start(run, data := write(tmp_path / "data", {"m.jsonl.gz": gzip.compress(jsonl(A))}))
+    write(data, {"m.jsonl": jsonl(A[:5]), "m.jsonl.xz": lzma.compress(jsonl(A))})
+    assert Start(run, data, before=first).read() == A
+    append(data / "m.jsonl.gz", gzip.compress(jsonl(C)))
+    assert Start(run, write(data, {"m.jsonl": jsonl(A + C)}), before=first).read() == A + C
+    with pytest.raises(ConfigError, match=r"got m\.jsonl, whose line 25 is not in m\.jsonl\.gz"):
+        Start(run, write(data, {"m.jsonl": jsonl(A + C + B)}), before=first)
+
+
+def test_long_comparison_says_what_the_start_waits_for(tmp_path, monkeypatch, capsys):
+    def wait_for_line(*_):
+        deadline = time.monotonic() + 30
+        while not printed[-1] and time.monotonic() < deadline:
+            printed.append(capsys.readouterr().err)
+
+    printed = [""]
+    monkeypatch.setattr(copies, "SILENT_SECONDS", 0)
+    monkeypatch.setattr(copies, "further_row", wait_for_line)
+    check_files(write(tmp_path, {each: FORMS[each](A) for each in ("m.jsonl", "m.json")}))
+    assert f"comparing 2 files (444 bytes) such as {tmp_path}/m.json, because" in printed[-1]
+
+
 def test_archive_that_cannot_be_decompressed_is_refused_only_if_the_plain_file_is_cut_or_smaller(tmp_path):
     check_files(write(tmp_path, {"m.jsonl": jsonl(A), "m.jsonl.gz": bytes(100)}))
     with pytest.raises(
@@ -211,6 +284,13 @@ def test_archive_that_cannot_be_decompressed_is_refused_only_if_the_plain_file_i
         check_files(write(tmp_path, {"m.jsonl": jsonl(A)[:-5]}))
     with pytest.raises(ConfigError, match=r"got m\.jsonl\.gz, whose bytes cannot be decompressed, and are more"):
         check_files(write(tmp_path, {"m.jsonl.gz": jsonl(A + C)}))
+
+
+def test_archive_beside_a_link_to_another_file_is_compared(tmp_path):
+    write(tmp_path, {"a.jsonl": jsonl(A), "b.jsonl.gz": gzip.compress(jsonl(B))})
+    (tmp_path / "b.jsonl").symlink_to("a.jsonl")
+    with pytest.raises(ConfigError, match=r"got b\.jsonl\.gz, whose line 1 is not in b\.jsonl"):
+        check_files(tmp_path)
 
 
 def test_array_is_read_if_the_pattern_leaves_out_its_other_format(run, tmp_path):
@@ -239,12 +319,43 @@ def test_namesake_of_a_file_that_has_grown_is_refused(run, data, rows):
         Start(run, write(data, {"m.parquet": parquet(rows)}), before=second)
 
 
+def test_namesakes_with_other_rows_are_both_trained_and_compared_once(run, tmp_path, monkeypatch):
+    first = Start(run, data := write(tmp_path / "data", {"m.jsonl": jsonl(A), "m.parquet": parquet(B + A[:1])}))
+    monkeypatch.delattr(copies, "repeats")
+    assert Start(run, data, before=first).read() == A + B + A[:1]
+
+
 @pytest.mark.parametrize("name", ["m.json", "m.jsonl.gz", "m.parquet"])
 def test_copy_in_another_source_is_refused(tmp_path, name):
     write(tmp_path, {each: FORMS[each](A) for each in ("m.jsonl", name)})
     sources = [Source(path=f"{tmp_path}/*{each[1:]}") for each in ("m.jsonl", name)]
     with pytest.raises(ConfigError, match=rf"{name}', whose rows are also in .*m\.jsonl'"):
         check_files(None, sources=sources)
+
+
+def test_copy_of_validation_data_is_compared(run, tmp_path):
+    write(tmp_path, {"a/m.jsonl": jsonl(A), "b/m.jsonl": jsonl(B), "b/m.jsonl.gz": gzip.compress(jsonl(B + C))})
+    paths = f"dataloader.dataset_path={tmp_path}/a", f"validator.dataloader.dataset_path={tmp_path}/b"
+    with pytest.raises(ConfigError, match=r"^validator\..* whose line 13 is not in"):
+        list_data(load("llama3_debug", f"dump_folder={run}", "validator.enable=true", *paths), compares_copies=True)
+
+
+def test_run_compares_a_copy_once_and_knows_it_after_its_original_is_renamed(run, tmp_path, monkeypatch):
+    data = write(tmp_path / "data", {each: FORMS[each](A) for each in ("m.jsonl", "m.jsonl.gz")})
+    first = Start(run, data)
+    first.inventory.manifest[:] = read_manifest(str(write_manifest(run, first.inventory.manifest)))
+    moved = shutil.copytree(data, tmp_path / "moved", copy_function=shutil.copy)
+    monkeypatch.delattr(copies, "TextContent")
+    assert Start(run, moved, before=first).read() == A
+    (moved / "m.jsonl").rename(moved / "n.jsonl")
+    assert Start(run, moved, before=first).read() == A
+
+
+def test_copy_of_a_file_that_has_grown_is_not_trained_again(run, data):
+    first = Start(run, data)
+    first.read()
+    write(data, dict.fromkeys(("m.jsonl", "backup.jsonl"), jsonl([*A, *C])))
+    assert Start(run, data, before=first).read() == C
 
 
 def test_only_the_chats_of_an_added_source_are_new_at_a_resume(tmp_path):
@@ -353,6 +464,25 @@ def test_bzip2_stream_whose_start_is_damaged_is_reported_after_all_earlier_text(
 
 def lines(rows):
     return "".join(f"{row * 9}\n" for row in rows).encode()
+
+
+@pytest.mark.parametrize("rows", [C, C[3:6], A + C, C[::-1] + B], ids=["the same", "some", "the whole file", "more"])
+@pytest.mark.parametrize(
+    ("name", "text", "other", "form"),
+    [
+        ("m.jsonl.gz", jsonl, "n.jsonl", jsonl),
+        ("m.jsonl.gz", jsonl, "n.parquet", parquet),
+        ("m.txt.gz", lines, "n.txt", lines),
+    ],
+)
+def test_run_of_0_7_0_is_refused_a_stream_that_it_has_got_as_a_file(tmp_path, name, text, other, form, rows):
+    (source,) = check_files(write(tmp_path, {name: (first := gzip.compress(text(A)))})).manifest
+    (source,) = check_files(write(tmp_path, {other: form(rows), "o.txt": C[0]}), before=[source]).manifest
+    before = [replace(source, division=None)]
+    with pytest.raises(ConfigError, match=f"where {name} has grown, and its new bytes repeat {other} .move {name}"):
+        check_files(write(tmp_path, {name: first + gzip.compress(text(C))}), before=before)
+    write(tmp_path, {name: first + gzip.compress(text([C[4], "d0000"]) + C[0].encode())})
+    assert len(check_files(tmp_path, before=before).manifest[0].entries) == 4
 
 
 def test_frame_of_zstd_may_be_appended_to_a_file_that_begins_with_a_skippable_one(run, tmp_path):

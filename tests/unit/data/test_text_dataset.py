@@ -8,9 +8,11 @@ import time
 from itertools import chain, islice, pairwise
 
 import pytest
+import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from monarch_titan.data.reading.packing import MAX_EMPTY_EPOCHS
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.errors import ConfigError
@@ -66,6 +68,12 @@ def test_documents_are_packed_end_to_end(write):
     ]
 
 
+def test_samples_are_int64_of_seq_len(alphabet):
+    inputs, labels = next(iter(dataset(alphabet, seq_len=7)))
+    assert inputs.keys() == {"input", "positions"}
+    assert all(tensor.dtype == torch.int64 and tensor.shape == (7,) for tensor in (*inputs.values(), labels))
+
+
 @given(lengths=st.lists(st.integers(0, 30), min_size=1, max_size=8), seq_len=st.integers(1, 12))
 @settings(deadline=None)
 def test_every_position_learns_the_next_token_of_its_document(tmp_path_factory, lengths, seq_len):
@@ -89,6 +97,11 @@ def test_epochs_are_joined_without_a_gap(write):
     path = write(["abcdef"])  # 7 positions: two epochs fill 3 samples of 4 and leave 2 positions
     samples = list(islice(dataset(path, infinite=True), 7))
     assert pairs(samples) == 4 * pairs_of("abcdef")
+
+
+def test_small_source_has_any_number_of_epochs(write):
+    epochs = 2 * MAX_EMPTY_EPOCHS
+    assert pairs(islice(dataset(write(["abc"]), infinite=True), epochs)) == epochs * pairs_of("abc")
 
 
 def test_each_epoch_has_all_documents_in_a_new_order(alphabet):
@@ -241,6 +254,13 @@ def test_resuming_tokenizes_one_document_again(alphabet):
     assert encoded == ["j" * 10]
 
 
+def test_state_is_small(write):
+    data = dataset(write(["a" * 100_000]))
+    list(islice(data, 1000))
+    assert data.state_dict()["sources"][0]["token"] == 4000
+    assert len(json.dumps(data.state_dict())) < 350
+
+
 def test_seq_len_may_change_at_a_checkpoint(alphabet):
     first = dataset(alphabet, seq_len=4)
     before = pairs(islice(first, 5))
@@ -342,6 +362,11 @@ def test_resumed_workers_equal_uninterrupted_ones(alphabet, stop):
 # As TorchTitan uses it
 
 
+def test_batches_have_the_local_batch_size(alphabet):
+    inputs, labels = next(iter(loader(alphabet, local_batch_size=3, seq_len=5)))
+    assert inputs["input"].shape == inputs["positions"].shape == labels.shape == (3, 5)
+
+
 def test_state_is_kept_by_rank(alphabet):
     state = loader(alphabet, dp_rank=2, dp_world_size=3).state_dict()
     assert state.keys() == {"dp_rank_2", "world_size"}
@@ -359,6 +384,12 @@ def test_validator_gets_one_epoch(alphabet):
     validations = [lists(build(config, local_batch_size=2)) for _ in range(2)]
     assert validations[0] == validations[1]
     assert sum(len(inputs) for inputs, _, _ in validations[0]) == sum(n + 2 for n in range(12)) // 4
+
+
+def test_nothing_configured_reads_the_standard_library():
+    data = loader(None, dp_world_size=32, dp_rank=31, seq_len=64, local_batch_size=2)
+    inputs, _ = next(iter(data))
+    assert inputs["input"].shape == (2, 64)
 
 
 def test_other_dataset_is_refused(alphabet):

@@ -27,7 +27,18 @@ def mixed(tmp_path):
     return tmp_path
 
 
+def test_checking_a_path_loads_neither_torch_nor_monarch():
+    code = "import sys, monarch_titan.data.sources; assert not {'torch', 'monarch', 'pyarrow'} & set(sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
 # Kinds of files
+
+
+@pytest.mark.parametrize("name", ["a.txt", "a.md", "a.py", "A.TXT"])
+def test_text_file_is_one_document(tmp_path, name):
+    (tmp_path / name).write_bytes(b"one\r\ntwo\n")
+    assert texts(tmp_path / name) == ["one\ntwo\n"]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
@@ -67,6 +78,13 @@ def test_nul_characters_are_those_of_another_encoding(tmp_path):
         check_dataset_path(str(tmp_path))
 
 
+def test_jsonl_line_is_a_document_and_blank_lines_are_not(tmp_path):
+    (tmp_path / "a.jsonl").write_bytes(
+        b'\xef\xbb\xbf{"text": "one"}\n\n  \n{"id": 2, "text": "two"}\r\n{"text": "\\ud800"}'
+    )
+    assert texts(tmp_path / "a.jsonl") == ["one", "two", "?"]
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_carriage_returns_alone_end_lines_too(tmp_path, encoding):
     documents = [f"caf\u00e9 {number}" for number in range(1027)]
@@ -94,6 +112,12 @@ def test_positions_in_files_that_were_always_read_stay(tmp_path, content, docume
     (tmp_path / "a.jsonl").write_bytes(content)
     assert Corpus(str(tmp_path)).count(10) == documents
     assert texts(tmp_path) == read
+
+
+@pytest.mark.parametrize("type_", [pa.string(), pa.large_string(), pa.dictionary(pa.int32(), pa.string())])
+def test_parquet_row_is_a_document(tmp_path, type_):
+    file = write_parquet(tmp_path / "a.parquet", pa.array(["one", "2", "two"]).cast(type_), row_group_size=2)
+    assert texts(file) == ["one", "2", "two"]
 
 
 def test_only_row_groups_of_the_shard_are_read(tmp_path, monkeypatch):
@@ -126,6 +150,12 @@ def test_hidden_empty_and_unknown_files_are_left_out(tmp_path):
         (tmp_path / name).write_text(name)
     (tmp_path / "e.txt").touch()
     assert [file.name for file in find_files(str(tmp_path))] == ["c.txt"]
+
+
+def test_tilde_is_the_home_folder(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "a.txt").write_text("home")
+    assert texts("~/a.txt") == ["home"]
 
 
 def test_without_a_path_the_standard_library_is_read():
@@ -174,6 +204,12 @@ def assert_refused(path, message):
     with pytest.raises(ValueError) as refused:
         Corpus(path).count(10)
     assert str(refused.value) == message
+
+
+def test_readable_paths_are_accepted(mixed):
+    check_dataset_path(None)
+    check_dataset_path(str(mixed))
+    check_dataset_path(str(mixed / "a.md"))
 
 
 @pytest.mark.parametrize("path", ["", " "])

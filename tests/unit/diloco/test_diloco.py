@@ -217,6 +217,17 @@ def test_bf16_pseudo_gradient_is_taken_in_float32():
     torch.testing.assert_close(pseudo_gradient(part), torch.tensor([1e-4, 1e-4, 1e-4]), rtol=1e-3, atol=0)
 
 
+def test_calls_are_those_of_torchfts_manager():
+    manager = create_autospec(ReplicaManager, instance=True, healed=False, attempt=0)
+    manager.current_step.return_value, manager.num_participants.return_value = 0, 1
+    replica = Replica(manager, model())
+    replica.train(0.0)
+    assert replica.join().committed
+    names = [part.name for part in manager.serve.call_args.args[0]]
+    assert names == ["batches", "frozen_summary", "outer_0", "edited_parameters", "edit_shifts", "buffers", "window"]
+    assert replica.values() == [[pytest.approx(1 - 0.7 * 1.9)]]
+
+
 # Shards
 
 
@@ -391,6 +402,11 @@ def test_every_parameter_is_in_exactly_one_fragment_and_sizes_are_close(num_frag
         assert abs(size - sum(SIZES) / num_fragments) <= max(SIZES)
 
 
+def test_fragments_of_equal_layers_are_equal():
+    fragments = split(list(model((4,) * 6).named_parameters()), 3)
+    assert [len(part) for part in fragments] == [2, 2, 2]
+
+
 def test_tied_parameters_are_synchronised_once():
     tied = model((2, 2))
     tied[1].weight = tied[0].weight
@@ -406,6 +422,11 @@ def joins(replica, steps):
         replica.end_step()
         joined.append(len(replica.outcomes) > before)
     return joined
+
+
+def test_end_step_joins_every_sync_steps_over_fragments():
+    (replica,) = replicas(1, sizes=(2, 2), sync_steps=6, num_fragments=2)
+    assert joins(replica, 9) == [False, False, True] * 3
 
 
 def test_joining_early_starts_a_new_window():
@@ -438,6 +459,14 @@ def test_more_fragments_than_parameters_leaves_empty_ones_that_still_take_their_
         (True, size + TAIL) for size in (4 - DESCRIPTION, 36, 4 - DESCRIPTION)
     ]
     assert pair[0].manager.step == 3
+
+
+def test_an_empty_fragment_has_its_buffer_where_the_parameters_are():
+    # NCCL reduces nothing that lies in the CPU's memory.
+    elsewhere = torch.nn.Linear(8, 1, bias=False, device="meta")
+    replica = Replica(Peers(1).managers[0], elsewhere, num_fragments=3)
+    terms = [replica.sync._terms(part, (), has_edits=False) for part in replica.sync.fragments]
+    assert {each["weight"].device.type for each in terms} == {"meta"}
 
 
 # Healing
@@ -696,6 +725,12 @@ def test_model_is_common_only_after_an_outer_step_that_keeps_nothing_local(alpha
     replica.end_step()
     assert replica.sync.peers_have_same_model(last=True)
     assert replica.sync.peers_have_same_model(last=False) == (alpha == 0)
+
+
+def test_model_is_not_common_while_any_fragment_has_local_steps():
+    (replica,) = replicas(1, sizes=(1, 1), sync_steps=2, num_fragments=2)
+    replica.end_step()
+    assert not replica.sync.peers_have_same_model(last=False)
 
 
 def test_small_total_weight_does_not_amplify_the_residuals():

@@ -24,11 +24,13 @@ from kubernetes.client import (
 from kubernetes.client.exceptions import ApiException
 
 from monarch_titan.cli.main import main
+from monarch_titan.config.option_warnings import scheduler_notes
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.launch.contracts import CommandFailed, JobEnded
 from monarch_titan.launch.schedulers.controller_manifests import render
-from monarch_titan.launch.schedulers.kubernetes import KubernetesScheduler
+from monarch_titan.launch.schedulers.kubernetes import KubernetesScheduler, label
 from monarch_titan.options.schedulers import Kubernetes as Options
+from monarch_titan.options.sections import Monarch
 
 VERSION = "1.32"
 
@@ -41,6 +43,18 @@ def options(tmp_path):
     template.write_text(yaml.safe_dump({"spec": {"tolerations": [toleration], "containers": [container]}}))
     more = {"image": "ours:1", "resources": {"amd.com/gpu": "8"}, "kueue_queue": "research", "pvc": "runs"}
     return Options(namespace="train", template=str(template), **more)
+
+
+def test_a_replica_is_an_indexed_job(options):
+    job = KubernetesScheduler(options, "My run").manifest("replica0", 2, ["python", "-m", "x"])
+    kubernetes_validate.validate(job, VERSION, strict=True)
+    assert job["metadata"]["name"] == "my-run-replica0"
+    assert job["metadata"]["labels"]["kueue.x-k8s.io/queue-name"] == "research"
+    (container,) = job["spec"]["template"]["spec"]["containers"]
+    assert container["image"] == "ours:1" and container["env"][0] == {"name": "A", "value": "b"}
+    assert container["resources"] == {"limits": {"amd.com/gpu": "8"}}
+    assert {mount["mountPath"] for mount in container["volumeMounts"]} == {"/runs", "/dev/shm"}
+    assert job["spec"]["template"]["spec"]["tolerations"]
 
 
 @pytest.fixture
@@ -68,6 +82,16 @@ def manifests(tmp_path, capsys, options):
 
 def rendered(options, toml="", folder="/runs/mine"):
     return {manifest["kind"]: manifest for manifest in yaml.safe_load_all(render(toml, options, Path(folder)))}
+
+
+def test_manifests_have_everything_but_the_volume(manifests):
+    run = manifests("monarch.telemetry.prometheus=':9400'")
+    assert [*run] == ["ServiceAccount", "Role", "RoleBinding", "ConfigMap", "NetworkPolicy", "Job"]
+    assert 'scheduler = "kubernetes"' in run["ConfigMap"]["data"]["run.toml"]
+    assert [rule["verbs"] for rule in run["Role"]["rules"]] == [["create", "get", "delete"], ["list"]]
+    assert run["NetworkPolicy"]["spec"]["ingress"][1] == {"ports": [{"protocol": "TCP", "port": 9400}]}
+    (claim,) = manifests("--storage").values()
+    assert (claim["kind"], claim["metadata"]["name"]) == ("PersistentVolumeClaim", "runs")
 
 
 @pytest.mark.parametrize(
@@ -207,6 +231,18 @@ def test_only_the_pod_that_ran_out_of_memory_is_reported_so(options, reason, ind
     spec = V1PodSpec(containers=[], node_name="n")
     pod = V1Pod(metadata=metadata, spec=spec, status=V1PodStatus(container_statuses=[container]))
     assert asyncio.run(scheduler_with(options, [pod]).memory_kill("job", index)) == answer
+
+
+def test_pods_without_cpu_and_memory_get_a_note(options):
+    config = SimpleNamespace(monarch=Monarch(scheduler="kubernetes", kubernetes=options))
+    assert "set cpu and memory" in scheduler_notes(config)[0]
+    options.resources |= {"cpu": "96", "memory": "1Ti"}
+    assert scheduler_notes(config) == []
+
+
+@pytest.mark.parametrize(("text", "name"), [("Llama 3_8B", "llama-3-8b"), ("--", "run"), ("a" * 60, "a" * 40)])
+def test_names_are_those_of_objects(text, name):
+    assert label(text) == name
 
 
 SETTINGS = (

@@ -12,14 +12,18 @@ from monarch_titan.control.events import (
     Metrics,
     OuterStep,
     ReplicaFailed,
+    ReplicaLeft,
     ReplicaStarted,
     Restarted,
     Resumed,
     RunStarted,
     Step,
     Validation,
+    to_json,
 )
+from monarch_titan.monitor import event_file
 from monarch_titan.monitor.dashboard_data import MEAN, PageData
+from monarch_titan.monitor.event_file import EventFile
 from monarch_titan.monitor.step_means import StepMeans
 from tests.support.faulty_run import START, run_with_a_fault
 
@@ -75,6 +79,24 @@ def test_window_that_a_slow_replica_ended_early_has_its_point_at_once():
     assert (found["loss"], found["loss_step"]) == ("1.0000", 10)
 
 
+def test_point_that_waited_for_a_replica_is_drawn_when_that_leaves():
+    left = ReplicaLeft(time=START + 11, replica=1, attempt=0)
+    found = page(begun(), step(0, 1, 2.0), step(1, 1, 4.0), step(0, 10, 1.0), left, step(0, 20, 0.5))
+    assert found["charts"]["loss"]["lines"][MEAN] == [(1, 3.0), (10, 1.0), (20, 0.5)]
+
+
+def test_point_keeps_the_loss_of_a_replica_that_leaves_after_it():
+    left = ReplicaLeft(time=START + 2, replica=1, attempt=0)
+    found = page(begun(), step(0, 1, 2.0), step(1, 1, 4.0), left, step(0, 2, 1.0))
+    assert found["charts"]["loss"]["lines"][MEAN] == [(1, 3.0), (2, 1.0)]
+
+
+def test_step_that_is_repeated_with_the_same_loss_keeps_its_point():
+    back = Restarted(time=START + 21, source="checkpoint", step=10, outer_step=0, replicas=[0], stopped=[])
+    found = page(begun(1), step(0, 10, 2.0), step(0, 20, 1.0), back, step(0, 20, 1.0), step(0, 30, 0.5))
+    assert found["charts"]["loss"]["lines"][MEAN] == [(10, 2.0), (20, 1.0), (30, 0.5)]
+
+
 def test_replicas_that_go_back_to_a_checkpoint_count_from_there():
     back = Restarted(time=START + 31, source="checkpoint", step=10, outer_step=1, replicas=[0, 1], stopped=[])
     before = [step(0, 10, 2.0), step(1, 10, 2.0), step(0, 30, 1.0), ended_early(1, 30)]
@@ -105,6 +127,20 @@ def test_continued_run_has_its_earlier_failures_and_curves_once():
         assert [x for x, _ in points] == sorted({x for x, _ in points})
 
 
+def test_long_file_has_the_same_mean(tmp_path, monkeypatch):
+    """Steps of a replica are read together there, and must end at the same step for all replicas."""
+    monkeypatch.setattr(event_file, "MERGE_BYTES", 0)
+    monkeypatch.setattr(event_file, "MERGED_STEPS", 8)
+    start = begun()
+    lagging = [step(replica, number - replica, number - replica) for number in range(1, 202) for replica in range(2)]
+    events = [start, *(event for event in lagging if 1 <= event.step <= 200)]
+    path = tmp_path / "events.jsonl"
+    path.write_text("".join(f"{to_json(event)}\n" for event in events))
+    curve = page(*EventFile(path).new())["charts"]["loss"]["lines"][MEAN]
+    assert len(curve) >= 25
+    assert all(value == at for at, value in curve)
+
+
 def test_replica_alone_that_goes_back_to_a_checkpoint_takes_its_losses_back():
     means = StepMeans()
     for at in (1, 2, 3, 2):
@@ -128,9 +164,30 @@ def test_losses_of_a_run_are_means_over_tokens_if_all_replicas_tell_theirs(token
     assert history.summary.mean_loss == history.summary.mean_validation == (1, pytest.approx(mean))
 
 
+def test_readings_are_those_of_the_step_of_the_loss_although_a_replica_is_ahead():
+    def read(replica, number, **readings):
+        return dataclasses.replace(step(replica, number, 5.0), lr=number / 10, **readings)
+
+    ahead = read(0, 1, grad_norm=1.0), read(0, 2, grad_norm=90.0)
+    readings = page(begun(), *ahead, read(1, 1, grad_norm=3.0), read(1, 2))["charts"]["more"]
+    assert readings["Gradient norm"]["lines"][MEAN] == [(1, 2.0), (2, 90.0)]
+    assert readings["Learning rate"]["lines"][MEAN] == [(1, 0.1), (2, 0.2)]
+    assert "MFU, %" not in readings
+
+
 def test_validation_is_drawn_although_a_slow_replica_skips_its_step():
     cut = {"outer_step": 1, "step": 4, "participants": 2, "committed": True, "contributed": True, "steps_cut": 2}
     events = step(0, 1, 5.0), step(1, 1, 5.0), Validation(replica=0, step=3, loss=4.0)
     assert page(begun(), *events)["charts"]["loss"]["lines"].get("validation", []) == []
     found = page(begun(), *events, OuterStep(replica=1, seconds=0.1, bytes=1, **cut))
     assert found["charts"]["loss"]["lines"].get("validation", []) == [(3, 4.0)]
+
+
+def test_waiting_is_drawn_only_where_the_replica_would_seem_to_train():
+    waits = (
+        dataclasses.replace(each, waiting_seconds=4.0) if isinstance(each, OuterStep) else each
+        for each in run_with_a_fault()
+    )
+    exchanges = page(*waits)["timeline"]["exchanges"]
+    waited = [(replica, seconds) for replica, *_, seconds, _is_refused in exchanges[3:]]
+    assert waited == [(0, 4.0), (1, 0.0), (2, 4.0)], "replica 1 was healing"

@@ -7,21 +7,30 @@ from collections.abc import Iterator
 import pytest
 
 from monarch_titan.control.events import (
+    DataWarning,
     Event,
     FaultInjected,
+    LighthouseFailed,
+    LighthouseStarted,
     OuterStep,
     Quorum,
     ReplicaBehind,
     ReplicaFinished,
+    ReplicaLeft,
     ReplicaLost,
     ReplicaRejoined,
+    ReplicaSlow,
     ReplicaStarted,
     Resumed,
     RunFinished,
     Scaled,
+    SpareFailed,
+    SpareReady,
+    SpareStarted,
     Step,
     StepPadded,
     Validation,
+    WriteFailed,
     to_json,
 )
 from monarch_titan.monitor.replica_summary import ReplicaStatus
@@ -119,6 +128,24 @@ def test_an_outer_step_reported_late_by_the_dead_attempt_is_no_recovery():
     assert summary.replicas[1].state is ReplicaStatus.RESPAWNING
 
 
+def test_states_of_a_replica_follow_its_events():
+    summary, states = RunSummary(), []
+    for event in run_with_a_fault():
+        summary(event)
+        state = summary.replicas[1].state
+        if not states or states[-1] is not state:
+            states.append(state)
+    healing = [ReplicaStatus.RESPAWNING, ReplicaStatus.STARTING, ReplicaStatus.HEALING]
+    assert states == [
+        ReplicaStatus.STARTING,
+        ReplicaStatus.TRAINING,
+        *healing,
+        ReplicaStatus.TRAINING,
+        ReplicaStatus.WAITING,
+        ReplicaStatus.FINISHED,
+    ]
+
+
 def test_a_replica_that_has_healed_shows_no_loss_of_another_step():
     healed = dataclasses.replace(outer(9, 1, 1), contributed=False)
     events = [
@@ -145,6 +172,11 @@ def test_a_run_that_went_on_counts_its_own_outer_steps():
     summary = fold(STARTED, resumed, outer(5, 0, 3))
     assert (summary.outer_steps, summary.replicas[0].outer_steps) == (1, 1)
     assert str(summary) == "running after 5.0 s: step 60 of 60"
+
+
+def test_a_finished_replica_that_attends_a_quorum_still_waits_for_its_peers():
+    finished = ReplicaFinished(time=START + 30, replica=0, step=60, outer_step=3)
+    assert fold(STARTED, finished, quorum(31, 0), outer(32, 0, 3)).replicas[0].state is ReplicaStatus.WAITING
 
 
 def test_replica_that_fails_in_the_last_validation_is_back_when_it_finishes():
@@ -195,6 +227,58 @@ def test_the_remaining_time_is_at_the_mean_pace():
     assert summary.remaining_seconds(START + 20) == pytest.approx(39 * 10 / 20)
 
 
+def test_a_loss_that_is_no_number_is_noted_once():
+    summary = fold(STARTED, *(step(number, 0, number, loss=math.nan) for number in (1, 2, 3)))
+    assert math.isnan(summary.replicas[0].loss)
+    assert [note.text for note in summary.notes] == ["replica 0 loss is nan at step 1"]
+
+
+def test_what_training_goes_on_without_is_noted():
+    slow = ReplicaSlow(time=START + 5, replica=1, outer_step=4, seconds=21.34, others=2.1)
+    full = "No space left on device"
+    checkpoint = WriteFailed(time=START + 6, replica=2, step=40, error=full)
+    log = WriteFailed(time=START + 7, replica=None, step=0, error=full)
+    assert [(note.kind, note.text) for note in fold(STARTED, slow, checkpoint, log).notes] == [
+        ("warning", "replica 1 is slow: 21.3 s for outer step 4, the others 2.1 s"),
+        ("bad", f"replica 2's checkpoint of step 40 could not be written: {full}; training continues without it"),
+        ("bad", f"events.jsonl could not be written: {full}; training continues, its events are kept in memory"),
+    ]
+
+
+def test_a_lighthouse_that_fails_and_returns_is_noted():
+    first = LighthouseStarted(time=START + 1, address="http://host:1", attempt=0, pid=8)
+    gone = LighthouseFailed(time=START + 5, cause="exit code 1")
+    again = LighthouseStarted(time=START + 6, address="http://host:1", attempt=1, pid=8)
+    notes = fold(STARTED, first, gone, again).notes
+    assert [(note.seconds, note.text) for note in notes] == [
+        (5.0, "lighthouse failed: exit code 1; restarting it"),
+        (6.0, "lighthouse is back at http://host:1"),
+    ]
+
+
+def test_a_resumed_run_is_noted_with_what_it_could_not_use():
+    resumed = Resumed(time=START, step=20, outer_step=2, replicas=[0, 2], ignored=["replica_1/checkpoint/step-40: cut"])
+    summary = fold(STARTED, resumed)
+    assert [note.text for note in summary.notes] == [
+        "checkpoint not used: replica_1/checkpoint/step-40: cut",
+        "resumed from the checkpoints of step 20, outer step 2",
+    ]
+    assert summary.step == 20
+
+
+def test_a_run_without_a_usable_checkpoint_says_that_it_begins_anew():
+    notes = fold(STARTED, Resumed(time=START, step=0, outer_step=0, replicas=[], ignored=["cut"])).notes
+    assert [note.text for note in notes] == [
+        "checkpoint not used: cut",
+        "no checkpoint can be used, training starts from scratch",
+    ]
+
+
+def test_a_traceback_is_told_by_its_last_line():
+    trace = 'Traceback (most recent call last):\n  File "a.py", line 1\nRuntimeError: out of memory\n'
+    assert fold(STARTED, dataclasses.replace(failed(1), cause=trace)).failures[0].cause == "RuntimeError: out of memory"
+
+
 def test_read_takes_the_last_of_several_runs(tmp_path):
     path = tmp_path / "events.jsonl"
     second = [STARTED, step(3, 0, 7, loss=math.nan)]
@@ -224,7 +308,51 @@ def test_loss_is_the_mean_over_replicas_that_share_the_state():
     assert fold(STARTED).loss is None
 
 
+# Hot spares
+
+
+def test_spares_start_become_ready_and_take_places():
+    summary = RunSummary()
+    summary(dataclasses.replace(STARTED, spares=1))
+    assert summary.spares == {0: ReplicaStatus.STARTING}
+    summary(SpareStarted(time=START + 3, spare=0, pids={0: 5}, actor_pid=6))
+    summary(SpareReady(time=START + 5, spare=0))
+    assert summary.spares == {0: ReplicaStatus.READY}
+    summary(failed(17.4))
+    summary(dataclasses.replace(started(17.5, 1, attempt=1), spare=0))
+    assert summary.spares == {0: ReplicaStatus.STARTING}
+    assert (summary.replicas[1].state, summary.replicas[1].attempts) == (ReplicaStatus.STARTING, 2)
+    assert summary.notes[-1].text == "spare 0 replaces replica 1"
+
+
+@pytest.mark.parametrize(
+    ("action", "state", "then"),
+    [("respawn", ReplicaStatus.RESPAWNING, "starting another"), ("give up", ReplicaStatus.LOST, "giving up")],
+)
+def test_spare_that_fails_is_noted(action, state, then):
+    summary = RunSummary()
+    summary(dataclasses.replace(STARTED, spares=1))
+    cause = {"cause": "killed by SIGKILL", "log": "spare_0/rank_1.log", "action": action}
+    summary(SpareFailed(time=START + 9, spare=0, rank=1, **cause))
+    assert summary.spares == {0: state}
+    assert summary.notes[-1].text == f"spare 0 failed: killed by SIGKILL; {then}, log: spare_0/rank_1.log"
+
+
 # Scaling
+
+
+def test_replicas_that_join_and_leave_are_noted():
+    summary = RunSummary()
+    summary(STARTED)
+    summary(Scaled(time=START + 5, from_replicas=3, to_replicas=4, reason="a test"))
+    assert summary.notes[-1].text == "scaled from 3 to 4 replicas (a test)"
+    assert summary.replicas[3].state is ReplicaStatus.STARTING
+    summary(Scaled(time=START + 9, from_replicas=4, to_replicas=3, reason="a test"))
+    summary(ReplicaLeft(time=START + 10, replica=3, attempt=0))
+    summary(outer(10.1, 3, 1))
+    assert summary.replicas[3].state is ReplicaStatus.LEFT, "last words of a replica that has left"
+    summary(RunFinished(time=START + 20, status="succeeded", seconds=20.0))
+    assert [summary.replicas[number].state for number in (2, 3)] == [ReplicaStatus.FINISHED, ReplicaStatus.LEFT]
 
 
 def test_dead_replica_that_is_not_wanted_has_left():
@@ -235,6 +363,13 @@ def test_dead_replica_that_is_not_wanted_has_left():
     assert summary.replicas[2].state is ReplicaStatus.LEFT
     summary(Scaled(time=START + 7, from_replicas=2, to_replicas=3, reason="a test"))
     assert summary.replicas[2].state is ReplicaStatus.STARTING
+
+
+def test_warning_about_rows_is_shown_unless_the_start_has_shown_it():
+    started = dataclasses.replace(STARTED, notes=['chats: a: the key "id" of a row is not used: in 2 of the first 9'])
+    warnings = [DataWarning(reason=f'the key "{key}" of a row is not used', where="line 2000") for key in ("id", "x")]
+    shown = [note.text for note in fold(started, *warnings).notes if "line 2000" in note.text]
+    assert shown == ['data: the key "x" of a row is not used, as in line 2000']
 
 
 def test_window_of_a_peer_does_not_count_again_before_its_own_report():

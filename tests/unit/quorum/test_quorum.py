@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import inspect
 import os
 import threading
 import time
@@ -25,6 +26,8 @@ from monarch_titan.quorum.manager import (
 )
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.runtime import tasks
+
+TORCHFT_OPTIONS = inspect.signature(torchft.Manager.__init__).parameters
 
 
 def test_full_disk_costs_a_folder_for_traces_and_not_the_quorum(script, monkeypatch, manager):
@@ -149,6 +152,11 @@ def test_torchft_is_told_who_we_are_and_to_throw_no_window_away(manager, script)
     assert script.options["min_replica_size"] == 1, "the lighthouse knows the majority of what the run is scaled to"
     assert script.options["use_async_quorum"] is False
     assert script.options["init_sync"] is False
+
+
+def test_torchft_knows_every_option_that_it_is_given(script, manager):
+    manager()
+    assert set(script.options) <= set(TORCHFT_OPTIONS)
 
 
 # Healing
@@ -333,6 +341,33 @@ def test_attend_says_whether_it_was_we_who_healed(manager, script):
 
 
 # Reports
+
+
+def test_reports_of_a_quorum_in_order(manager):
+    replica = manager(attempt=0)
+    replica.start_quorum()
+    assert kinds(replica) == [QuorumRequested, QuorumFormed, Quorum]
+    requested, formed, event = replica.reports
+    assert (requested.replica, requested.attempt, requested.rank) == (1, 0, 0)
+    assert (formed.replica, formed.attempt, formed.rank) == (1, 0, 0)
+    assert (event.replica, event.quorum_id, event.participants, event.healing) == (1, 1, 2, False)
+    assert event.seconds == 1.0
+
+
+def test_the_request_is_reported_before_it_is_made(manager, script):
+    replica = manager()
+    script.quorums = ["failed"]
+    with pytest.raises(RuntimeError):
+        replica.start_quorum()
+    assert kinds(replica) == [QuorumRequested]
+
+
+def test_every_try_to_heal_is_reported(manager, script):
+    script.quorums = ["nothing", "heal"]
+    respawned = manager(attempt=1)
+    respawned.start_quorum()
+    assert kinds(respawned) == [QuorumRequested, QuorumFormed, Quorum] * 2
+    assert [report.healing for report in respawned.reports if isinstance(report, Quorum)] == [False, True]
 
 
 def test_a_quorum_is_reported_with_whether_we_have_a_state_to_give(manager, script):

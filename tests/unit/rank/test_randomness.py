@@ -142,3 +142,30 @@ def test_trainer_shares_the_numbers_for_its_weights_and_not_those_for_its_data(h
     found = shared(lambda *_: [name], has_batches=has_batches)
     places = {place for (step, place), (is_shared,) in found.items() if is_shared and step > 1 + has_batches}
     assert places == ({"begin", "update"} if has_batches else {"update"})
+
+
+@pytest.mark.parametrize(("place", "has_batches"), [("begin", False), ("batch", True)])
+def test_resets_before_the_forward_pass_are_shared_beside_random_data(place, has_batches):
+    def program(step, where):
+        return ["NumPy", *["torch"] * (step in (4, 6))] if where == place else []
+
+    found = shared(program, has_batches=has_batches)
+    assert found[4, place] == found[6, place] == [False, True]
+
+
+def test_data_that_is_drawn_for_many_steps_at_once_is_not_shared_again():
+    found = shared(lambda step, place: ["torch"] * (place == "begin" and step % 3 == 1), has_batches=False)
+    assert found[4, "begin"] == [False]
+
+
+def test_resumed_trainer_knows_which_numbers_are_for_its_data(monkeypatch):
+    def program(step, place):
+        return ["torch"] * (place == "batch")
+
+    monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
+    (before := RandomState()).begin(0, 0)
+    steps_of(1, program, has_batches=True, randomness=before)
+    (resumed := RandomState())._load(before._save())
+    resumed.begin(1, 6)
+    first_step = steps_of(1, program, has_batches=True, steps=[7], randomness=resumed)
+    assert first_step[7, "batch"] == [first_draw(1)[0]]
