@@ -21,6 +21,15 @@ from tests.support.stores import new_store  # noqa: F401
 install_cpu_device()  # before a test imports TorchTitan
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _as_if_collected_alone(request):
+    """Hide the other test files. They would count as a user's modules, which each load of a configuration searches."""
+    names = [name for name in sys.modules if name.startswith("tests.") and ".test_" in name]
+    others = {name: sys.modules.pop(name) for name in names if name != request.module.__name__}
+    yield
+    sys.modules.update(others)
+
+
 @pytest.fixture(autouse=True)
 def _impatient_reads(monkeypatch):
     """An I/O error or a missing file is given up at once, unless a test asks for the real limits."""

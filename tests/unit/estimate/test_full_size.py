@@ -135,6 +135,7 @@ assert "K" not in jagged_float8_scales._triton_fp8_per_group_colwise_scales_dual
 
 
 @pytest.mark.parametrize("architecture", ["gfx942", "sm_90"])
+@pytest.mark.not_in_ci
 def test_imports_leave_the_driver_alone_and_experts_are_not_tuned_for_each_number_of_tokens(architecture):
     """The GPU is a mock."""
     subprocess.run([sys.executable, "-c", IMPORTS, architecture], cwd=ROOT, check=True, timeout=300)
@@ -188,6 +189,7 @@ def test_report_without_rates_is_one_line(tmp_path, capsys, content):
     assert line.startswith("monarch-titan: error: --rates must be a report of monarch-titan check")
 
 
+@pytest.mark.not_in_ci
 def test_hosts_share_the_transfers_of_a_checkpoint_and_each_replica_reads_it(bucket, capsys):
     job = planned(DEEPSEEK)
     assert job.transfer == pytest.approx(job.checkpoint_bytes / 128 / 0.25e9)

@@ -70,7 +70,7 @@ def page_of(events, folder):
 
 
 @pytest.mark.parametrize("seed", [*SEEDS, *MORE])
-@pytest.mark.last_case_in_ci
+@pytest.mark.ci(case="19")
 def test_views_agree_with_each_other_and_with_the_weights(seed, tmp_path, monkeypatch):
     result = play(draw(seed))
     assert result.broken == {}
