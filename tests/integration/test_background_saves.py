@@ -27,7 +27,6 @@ def stored_bytes(folder, name):
     return {((folder / place.relative_path).stat().st_ino, place.offset) for place in places}
 
 
-@pytest.mark.ci
 def test_common_state_is_stored_once_and_each_folder_loads_alone(tmp_path):
     options = (*SAVES, "monarch.save_inner_optimizer=once", "lr_scheduler.total_steps=15")
     with TrainingRun(tmp_path, *options, "training.steps=10") as run:

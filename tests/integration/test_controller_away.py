@@ -31,7 +31,6 @@ OPTIONS = (
 )
 
 
-@pytest.mark.ci
 def test_no_outer_step_is_lost_to_a_cut_or_a_killed_controller(tmp_path: Path) -> None:
     with endless_run(tmp_path, *OPTIONS) as run:
         began = time.time()

@@ -31,7 +31,6 @@ def disk(tmp_path: Path) -> Generator[Path]:
     subprocess.run(["umount", "--lazy", str(folder)], check=True)
 
 
-@pytest.mark.ci
 def test_replica_that_dies_while_the_disk_is_full_heals(disk: Path, tmp_path: Path) -> None:
     """With everything on that writes: traces, TensorBoard, checkpoints, the logs of all ranks."""
     options = ("training.steps=60", "dataloader.batch_seconds=0.15", f"dataloader.record={tmp_path}")

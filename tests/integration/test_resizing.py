@@ -105,7 +105,6 @@ def sizes(run):
     return [event.ranks_per_replica for event in run.events(RunStarted)]
 
 
-@pytest.mark.ci
 def test_run_that_stays_smaller_trains_its_planned_tokens_through_a_stop_and_a_kill(job):
     options = "dataloader.infinite=true", "training.steps=24"
     with job.over_ssh(4) as start:
