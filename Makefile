@@ -102,7 +102,7 @@ test: $(READY)  ## the quick unit tests and a real run with seven faults, about 
 
 # Outside CI, a test may be skipped for any reason.
 test-all: export MONARCH_TITAN_EXPECTED_SKIPS ?= .
-test-all:  ## the gate of CI and then all other tests, about 90 minutes on 2 slow cores
+test-all:  ## the gate of CI and then all other tests
 	RUNS=ci TITAN=$(TITAN) .ci/run; gate=$$?; RUNS=rest TITAN=$(TITAN) .ci/run && exit $$gate
 
 # The simulated histories take longest and have the most tests, so here the order by that number is the better one.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 
-import pytest
 import torch
 
 from monarch_titan.checkpoints.folder.resume_choice import newest

@@ -107,6 +107,7 @@ def test_few_bad_chats_are_named_and_many_are_refused(model, tmp_path, bad, why)
         listed(model, write(tmp_path / "many.jsonl", [CHAT, bad, bad]), length)
 
 
+@pytest.mark.slow
 def test_unfit_chats_after_the_first_rows_are_refused(model, tmp_path):
     (tmp_path / "chats").mkdir()
     write(tmp_path / "chats/a.jsonl", 1000 * [CHAT])

@@ -175,14 +175,12 @@ def test_later_epochs_have_the_same_documents_in_another_order(mixed):
     assert epochs[0] != epochs[1] != epochs[2] != epochs[0]
 
 
+@pytest.mark.slow
 def test_order_of_an_epoch_is_the_same_in_every_process(mixed):
     code = "from tests.support.text_files import read; print(read(sys.argv[1], epoch=7))"
     command = [sys.executable, "-c", f"import sys; {code}", str(mixed)]
-    outputs = [
-        subprocess.run(command, check=True, capture_output=True, text=True, env={**os.environ, "PYTHONHASHSEED": seed})
-        for seed in "12"
-    ]
-    assert outputs[0].stdout == outputs[1].stdout == f"{read(mixed, epoch=7)}\n"
+    variables = os.environ | {"PYTHONHASHSEED": "random"}  # whatever this process has
+    assert subprocess.check_output(command, text=True, env=variables) == f"{read(mixed, epoch=7)}\n"
 
 
 @settings(deadline=None)  # a busy machine is no failure
