@@ -41,7 +41,7 @@ def test_pass_before_joining_leaves_no_trace(tmp_path, gpus):
     kill, results = ("monarch.spares=1", "monarch.faults.schedule=['SIGKILL replica 0 rank 0 at step 4']"), []
     for name, more in (("undisturbed", ()), ("killed", kill)):
         (here := tmp_path / name).mkdir()
-        with TrainingRun(here, *options, *more, config=_job(here, "slow_to_compile"), environment=gpus) as run:
+        with TrainingRun(here, *options, *more, config=_job(here, "deepseek_v3"), environment=gpus) as run:
             assert run.finish() == 0, run.terminal()
         losses = {event.step: event.loss for event in run.events(Step)}
         results.append((losses, {event.rank: event.global_parameters for event in run.events(ReplicaState)}))

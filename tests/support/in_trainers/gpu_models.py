@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import importlib
 import os
-import time
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -41,7 +40,7 @@ def attend_as_on_cpus():
 
 
 def small_deepseek_v3():
-    """The same layers for a GPU or its stand-in."""
+    """A dense layer and one of experts, for a GPU or its stand-in."""
     return _small(config_registry.deepseek_v3_debug_diloco(), "small_deepseek_v3", layers=2)
 
 
@@ -56,23 +55,9 @@ def _small(config, name, layers):
     return _config(config, name, layers=layers)
 
 
-def _compile_on_cue():
-    attention = torch.nn.functional.scaled_dot_product_attention
-
-    def first_attention(*arguments, **keywords):
-        deadline = time.monotonic() + 120
-        while Path("slow").exists() and time.monotonic() < deadline:
-            Path("compiling").touch()
-            time.sleep(0.05)
-        torch.nn.functional.scaled_dot_product_attention = attention
-        return attention(*arguments, **keywords)
-
-    torch.nn.functional.scaled_dot_product_attention = first_attention
-
-
-def slow_to_compile():
-    """The same layers. The first pass of a process lasts as long as a file ``slow`` exists."""
-    return _config(config_registry.deepseek_v3_debug_diloco(), "slow_to_compile", _compile_on_cue)
+def deepseek_v3():
+    """A dense layer and one of experts, with the usual dataloader."""
+    return _config(config_registry.deepseek_v3_debug_diloco(), "deepseek_v3")
 
 
 def _note_pins_and_quorums():
