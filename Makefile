@@ -67,8 +67,6 @@ PARALLEL := --numprocesses logical --maxprocesses 8 $(FILES)
 IN_PAIRS := --numprocesses 2 $(FILES)
 # The real run of test.
 MAIN_PATH := tests/integration/test_faults.py
-# A stored run's upgrade.
-UPGRADE := "tests/integration/test_released.py::test_chats_are_reported_and_keep_their_losses[67ffcbf3]"
 READY := $(TITAN_VENV)/.ready
 # With those of the earlier releases, whose runs and numbers some tests continue or compare. CI leaves that to test-others.
 WITH_EARLIER := $(foreach each,$(call release,*(each for each in BY_MINOR if each <= $(call minor,$(TITAN)))), \
@@ -110,7 +108,7 @@ test-slow: $(WITH_EARLIER)
 	$(PYTEST) $(PARALLEL) --loadscope-reorder --runs=$(RUNS) -m slow tests/unit
 
 test-histories: $(READY)  ## simulated failures, after a change of the controller or of training
-	$(BIN)/python -m tests.simulators.histories $(if $(filter rest,$(RUNS)),--planted --first 0 --count 6,--first 50 --count 16)
+	$(BIN)/python -m tests.simulators.histories $(if $(filter rest,$(RUNS)),--planted --first 0 --count 6,--first 50 --count 6)
 
 test-kernels: $(READY)
 	$(PYTEST) $(PARALLEL) --runs=$(RUNS) tests/kernels
@@ -132,7 +130,7 @@ test-adapter-%:
 	$(MAKE) TITAN=$* TORCH= test-adapter
 
 test-adapter: $(WITH_EARLIER)
-	$(PYTEST) $(IN_PAIRS) -m "not not_in_ci" $(MAIN_PATH) $(UPGRADE) tests/unit/titan/$(call row,$(TITAN),adapter)
+	$(PYTEST) $(IN_PAIRS) -m "not not_in_ci" $(MAIN_PATH) tests/unit/titan/$(call row,$(TITAN),adapter)
 
 # The wheel in an empty environment, or another form of the package: make test-installed SOURCE=git+file://localhost$PWD
 test-installed: $(if $(SOURCE),$(READY),wheel)

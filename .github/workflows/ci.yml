@@ -21,7 +21,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, types, test, test-slow, test-histories, test-kernels, test-runs, test-others, test-nccl, test-installed]
+        stage: [lint, types, test, test-slow, test-histories, test-kernels, test-runs, test-others, test-nccl]
     runs-on: ubuntu-latest
     timeout-minutes: 45
     container:

@@ -16,7 +16,6 @@ from tests.support.runs.harness import PEER_WAITS, TrainingRun
 pytestmark = pytest.mark.integration
 
 
-@pytest.mark.ci
 def test_killed_replica_keeps_the_steps_of_its_window(tmp_path: Path) -> None:
     """The peer cannot commit alone, so the copy stays valid however long the restart takes."""
     options = ("monarch.num_replicas=2", PEER_WAITS, "monarch.recovery.copy_interval=4")

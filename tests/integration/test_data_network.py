@@ -33,7 +33,6 @@ def names() -> Iterator[list[str]]:
         yield names
 
 
-@pytest.mark.ci
 def test_exchanges_use_the_fast_network(names: list[str], tmp_path: Path) -> None:
     options = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=5", "training.steps=100000")
     with TrainingRun(

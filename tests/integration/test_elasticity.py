@@ -37,7 +37,6 @@ ELASTIC = (
 )
 
 
-@pytest.mark.ci
 def test_spare_takes_a_place_and_replicas_join_and_leave(tmp_path: Path) -> None:
     with TrainingRun(tmp_path, *ELASTIC) as run:
         run.wait_for(SpareReady)

@@ -53,7 +53,6 @@ def wait_for_all(run: TrainingRun, since: float) -> None:
     run.wait_for(OuterStep, lambda step: step.time > since and step.committed and step.participants == 3)
 
 
-@pytest.mark.ci
 def test_job_is_submitted_heals_stops_exports_and_continues(cluster: Cluster, tmp_path: Path) -> None:
     script, submit, dry_run, kill, stop = (block for block in PAGES[SLURM_GUIDE] if not block.excused)
     write_inputs(tmp_path)

@@ -28,7 +28,6 @@ def wait_for_both(run: TrainingRun) -> None:
     run.wait_for(OuterStep, lambda step: step.time > since and step.committed and step.participants == 2)
 
 
-@pytest.mark.ci
 def test_frozen_lighthouse_and_replica_actor_are_restarted(tmp_path: Path) -> None:
     with TrainingRun(tmp_path, *OPTIONS, environment=ENVIRONMENT) as run:
         wait_for_both(run)

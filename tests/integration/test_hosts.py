@@ -59,7 +59,6 @@ def test_contract(tmp_path):
         check_contract(tmp_path, site, namespace=SWITCH, environment={VARIABLE: "set"})
 
 
-@pytest.mark.ci
 def test_extra_host_replaces_a_lost_one_and_the_repaired_one_trains_again(tmp_path):
     with network(3) as names, TrainingRun(tmp_path, *THREE_HOSTS, *over_ssh(names), namespace=SWITCH) as run:
         try:

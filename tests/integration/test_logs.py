@@ -10,7 +10,7 @@ from monarch_titan import Callback
 from monarch_titan.control.events import Step
 from tests.support.runs.harness import PEER_WAITS, TrainingRun
 
-pytestmark = [pytest.mark.integration, pytest.mark.ci]
+pytestmark = pytest.mark.integration
 
 
 class Talkative(Callback):

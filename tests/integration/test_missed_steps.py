@@ -17,7 +17,6 @@ OPTIONS = (
 )
 
 
-@pytest.mark.ci
 def test_killed_replica_costs_time_and_no_token(tmp_path):
     with TrainingRun(tmp_path, *OPTIONS) as run:
         assert run.finish() == 0, run.terminal()

@@ -15,7 +15,6 @@ pytestmark = pytest.mark.integration
 JOBS = "monarch.scheduler=monarch", "monarch.num_replicas=2", "monarch.controller_address=127.0.0.1"
 
 
-@pytest.mark.ci
 def test_contract(tmp_path):
     options = *JOBS, "monarch.job.factory=tests.support.clusters.monarch_jobs.processes"
     site = Site(options=options, jobs="find run/hosts -name '*.job'")

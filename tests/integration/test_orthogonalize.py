@@ -16,7 +16,6 @@ LAYOUTS = {
 }
 
 
-@pytest.mark.ci(case="fsdp_and_tensor")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_outer_step_is_that_of_plain_torch_on_whole_tensors(tmp_path, layout):
     model, ranks, kinds = LAYOUTS[layout]

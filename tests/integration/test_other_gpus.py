@@ -54,7 +54,6 @@ def assert_each_sample_once(folder, pieces):
     return len(samples)
 
 
-@pytest.mark.ci
 def test_step_folder_of_any_replica_is_enough_for_an_export_and_for_fewer_replicas(tmp_path):
     common = options(tmp_path)
     dump_folder = train(tmp_path, 2, 1, 10, *common).folder

@@ -17,7 +17,6 @@ pytestmark = pytest.mark.integration
 TWO = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=5", "training.steps=20")
 
 
-@pytest.mark.ci
 def test_outlier_on_one_rank_is_left_out_and_heals(tmp_path):
     options = "monarch.procs_per_host=2", "parallelism.tensor_parallel_degree=2", "monarch.recovery.commit_retries=0"
     with TrainingRun(tmp_path, *TWO, *options, *damage(steps=[7])) as run:

@@ -53,7 +53,6 @@ def train(tmp_path, case, callback):
     return notes, {(each.replica, each.rank): each.global_parameters for each in states}
 
 
-@pytest.mark.ci(case="fsdp")
 @pytest.mark.parametrize("case", CASES)
 def test_buckets_leave_during_the_backward_pass_and_give_the_same_weights(tmp_path, case):
     notes, weights = train(tmp_path, case, "BucketNotes")

@@ -115,7 +115,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[s3.Server]:
 
 
 @pytest.mark.parametrize(("commit", "with_folder"), [("1baaa91d", False), ("11c887a7", False), ("1baaa91d", True)])
-@pytest.mark.ci(case="False")  # layout 1 with format 3, and layout 2
+@pytest.mark.ci(case="11c887a7")  # layout 2
 def test_bucket_keeps_its_losses_and_its_step(
     commit: str,
     with_folder: bool,

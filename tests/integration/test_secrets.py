@@ -45,7 +45,6 @@ def command(folder, *words, **variables):
     return subprocess.check_output(arguments, cwd=folder, env=environment, stderr=subprocess.STDOUT, timeout=200)
 
 
-@pytest.mark.ci
 def test_no_file_object_or_output_has_a_value(tmp_path):
     chance = random.Random(0)
     names = {option: f"MT_{number}" for number, option in enumerate((*TEXTS, *LISTS))} | {

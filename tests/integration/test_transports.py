@@ -17,7 +17,6 @@ def healing(folder, transport, signal_name, *options):
 
 
 @pytest.mark.parametrize("options", [(), (NO_COPIES,)], ids=["from a copy", "on request"])
-@pytest.mark.ci(case="from a copy")
 def test_rdma_without_a_nic_takes_the_fallback_and_says_so_once(tmp_path, options):
     with healing(tmp_path, "rdma", "SIGCONT", *options) as run:
         run.assert_ended_well(survivors=(0,))

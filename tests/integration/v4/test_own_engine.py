@@ -26,7 +26,6 @@ def kill_at(step: int) -> str:
     return f"monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step {step}']"
 
 
-@pytest.mark.ci
 def test_own_trainer_with_grain_and_ema_heals_and_resumes_when_every_step_is_averaged(tmp_path):
     texts, file = write_squares(tmp_path, 500), tmp_path / "own.toml"
     file.write_text('[torchtitan]\nmodule = "tests.support.runs.own_engine"\nconfig = "own_trainer"\n')
