@@ -38,8 +38,7 @@ class Average(mt.Callback):
     """A moving average of the weights, which ``monarch-titan export --ema`` exports.
 
     It is sharded like the weights, and needs 4 bytes per parameter on the GPU. In ``checkpointer.states``, it survives
-    failures and a resume on other GPUs, unless checkpoints are off. With one replica, set
-    ``fault_tolerance.enable = true`` for its outer steps.
+    failures and a resume on other GPUs, unless checkpoints are off.
     """
 
     def __init__(self, decay=0.9):

@@ -425,12 +425,6 @@ def _check_fault_tolerance(config: MonarchTrainer.Config) -> None:
     rule = f"be divisible by {path}.num_fragments ({section.num_fragments})"
     require(section.sync_steps % section.num_fragments == 0, f"{path}.sync_steps", rule, section.sync_steps)
     _check_delay(section)
-    options = installed.titan_options(config)
-    if config.monarch.shard_validation and options.validates and method != "none":
-        rule = f"be a multiple of {path}.sync_steps ({section.sync_steps}) with monarch.shard_validation"
-        require(
-            options.validation_interval % section.sync_steps == 0, "validator.freq", rule, options.validation_interval
-        )
 
 
 def _check_delay(section: FaultTolerance) -> None:

@@ -15,7 +15,6 @@ from monarch_titan.config.origins import (
     NESTEROV,
     RANKS,
     SYNC_STEPS,
-    VALIDATION,
 )
 from monarch_titan.config.paid_gpus import requested_gpus
 from monarch_titan.config.timeouts import COLLECTIVE_TIMEOUTS
@@ -118,12 +117,19 @@ def _adjust_sections(config: MonarchTrainer.Config, sources: Mapping[str, str]) 
     if adjustable(SYNC_STEPS) and fault_tolerance.semi_sync_method == "diloco" and fragments > 0:
         interval = max(-(-fault_tolerance.sync_steps // fragments), delay + 1)  # steps between two fragments
         fault_tolerance.sync_steps = interval * fragments
+
+
+def validate_at_outer_steps(config: MonarchTrainer.Config) -> list[str]:
+    """Round ``validator.freq`` up to outer steps, between which each replica has its own weights. Returns a note."""
     options = installed.titan_options(config)
-    shared = config.monarch.shard_validation and options.validates and fault_tolerance.sync_steps > 0
-    if shared and fault_tolerance.semi_sync_method != "none" and VALIDATION not in sources:
-        options.validation_interval = (
-            -(-options.validation_interval // fault_tolerance.sync_steps) * fault_tolerance.sync_steps
-        )
+    section = config.fault_tolerance
+    trains_apart = config.monarch.data_shards > 1 and section.semi_sync_method != "none" and section.sync_steps > 0
+    if not (options.validates and trains_apart and (given := options.validation_interval) % section.sync_steps):
+        return []
+    options.validation_interval = rounded = given + -given % section.sync_steps
+    return [
+        f"validator.freq = {rounded} instead of {given}, because replicas have the same weights only at outer steps"
+    ]
 
 
 def _default(path: str) -> Any:

@@ -28,7 +28,6 @@ MOMENTUM = "fault_tolerance.outer_optimizer.momentum"
 NESTEROV = "fault_tolerance.outer_optimizer.nesterov"
 RANKS = "monarch.procs_per_host"
 SYNC_STEPS = "fault_tolerance.sync_steps"
-VALIDATION = "validator.freq"
 
 REPLICA_SECTIONS = ("fault_tolerance", "monarch")
 """Sections in which any option enables fault tolerance."""
@@ -40,7 +39,6 @@ TITAN_OPTIONS = COLLECTIVE_TIMEOUTS | {
     ASSETS: "tokenizer_folder",
     CHECKPOINTS: "checkpoints",
     GRAPHS: "cuda_graphs",
-    VALIDATION: "validation_interval",
 }
 """TorchTitan's option -> its name in ``installed.titan_options``."""
 

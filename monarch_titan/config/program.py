@@ -20,7 +20,6 @@ from monarch_titan.config.origins import (
     PYTHON,
     RANKS,
     REPLICA_SECTIONS,
-    VALIDATION,
     options_set,
     record_all_set,
     set_value,
@@ -66,8 +65,6 @@ def complete(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN) -> 
 def _discard_preview(config: MonarchTrainer.Config, by_program: set[str]) -> None:
     """Reset the values that ``load`` has derived, so that they are derived again after the program's changes."""
     options = [*COLLECTIVE_TIMEOUTS, EXCHANGE_TIMEOUT, *FOLLOWS]
-    if installed.titan_options(config).validates:
-        options.append(VALIDATION)
     # A program that divides the same ranks in another way keeps them.
     if not ranks_fit(config) or (config.monarch.scheduler == "allocation" and "monarch.scheduler" in by_program):
         options.append(RANKS)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN, ResumePoint
 from monarch_titan.config.checkpoint_defaults import turn_on_checkpoints
 from monarch_titan.config.copies import copy_config
+from monarch_titan.config.defaults import validate_at_outer_steps
 from monarch_titan.config.kept_options import keep_options
 from monarch_titan.config.origins import PYTHON, options_chosen
 from monarch_titan.config.outer_momentum import drop_outer_momentum
@@ -60,6 +61,7 @@ def resolve(
     if not torchrun:
         fit_to_replica(config)
         drop_outer_momentum(config, chosen, previous)
+        notes += validate_at_outer_steps(config)
     if options.seed is None and not torchrun:
         options.seed = 0  # replicas must start equal, and TorchTitan would draw a different seed for each
     if config.monarch.save_inner_optimizer == "auto":

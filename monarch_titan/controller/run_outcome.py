@@ -203,15 +203,23 @@ class RunOutcome:
             raise RunFailed(f"hosts that could not reach the controller stopped the run at step {step}")
         if not ends[0].interrupted:
             self._failures.report_blocked_shards()
-            self._report_missed_on_end()
+            self._require_on_end(step)
         self.is_interrupted = ends[0].interrupted
         self.has_finished = True
 
-    def _report_missed_on_end(self) -> None:
-        """Warn of the replicas whose ``on_end`` has never returned. One of them may have had to publish the model."""
-        missing = [each.replica_id for each in self._records if each.wanted and not each.has_been_held]
-        if missing and self._end_callbacks:
-            self._log(OnEndMissed(replicas=missing, callbacks=list(self._end_callbacks)))
+    def _require_on_end(self, step: int) -> None:
+        """Name the replicas whose ``on_end`` has never returned. Raises RunFailed, unless they were lost earlier.
+
+        One of them may have had to publish the model.
+        """
+        missing = [each for each in self._records if each.wanted and not each.has_been_held]
+        if not (missing and self._end_callbacks):
+            return
+        self._log(OnEndMissed(replicas=[each.replica_id for each in missing], callbacks=list(self._end_callbacks)))
+        # A replica that is given up at the last step has probably failed in on_end itself.
+        if due := [f"replica {each.replica_id}" for each in missing if not each.lost or each.step >= step]:
+            saved = f"; step {step} is saved, so the same command repeats only the end" if self._saved_batches else ""
+            raise RunFailed(f"on_end has not finished in {' and '.join(due)}{saved}")
 
     def _describe_verdict(self) -> str:
         """Return the message for a verdict against the code or the data, or "" without one."""

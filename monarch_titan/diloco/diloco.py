@@ -11,7 +11,7 @@ w_i is the number of tokens in the replica's loss, divided by that of full steps
 labels are masked, or it has skipped steps because it is slow (``quorum.window_timer``) or has healed. Every healing
 starts from p_i = g, with the steps so far skipped. Frozen parameters take no part.
 With ``orthogonalize``, each replica first changes the matrices of d_i: see ``diloco.orthogonalize``.
-A parameter that a user's code has edited gets the plain mean: see ``rank.weight_edits``.
+A parameter that a user's code has edited (``rank.weight_edits``) or frozen since gets the plain mean.
 ``local_sgd`` gives that to all, with plain SGD at learning rate 1: g - mean(g - p_i) is the mean of the parameters.
 
 With F fragments (https://arxiv.org/abs/2501.18512), one fragment is synchronised every ``sync_steps / F`` steps. The
@@ -42,7 +42,7 @@ import contextlib
 import functools
 import itertools
 import time
-from collections.abc import Callable, Collection, Generator, Hashable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -140,7 +140,6 @@ class DiLoCo(PeerSync):
         frozen: Sequence[torch.Tensor] = (),
         has_user_code: bool = False,
         may_edit_weights: bool = False,
-        seed: int = 0,
         compares_exactly: bool = False,
         saves_residuals: bool = True,
         guard: BaseGuard | None = None,
@@ -151,8 +150,9 @@ class DiLoCo(PeerSync):
     ) -> None:
         frozen = () if config.sync_frozen_parameters else frozen
         kept = FrozenParameters(frozen, has_user_code=has_user_code)
-        super().__init__(manager, clock, batches, consumed, float8, guard, kept, seed)
+        super().__init__(manager, clock, batches, consumed, float8, guard, kept)
         self._config = config
+        self._may_freeze = has_user_code
         self._compares_exactly = compares_exactly
         self._saves_residuals = saves_residuals
         self._alpha = config.fragment_update_alpha
@@ -228,11 +228,6 @@ class DiLoCo(PeerSync):
         for fragment in self.fragments:
             fragment.steps += steps
             fragment.skipped += 0 if trained else steps
-
-    @contextlib.contextmanager
-    def running_callbacks(self) -> Generator[None]:
-        with super().running_callbacks(), self.edits.watching():
-            yield
 
     def skip_to(self, step: int, *, on_all_ranks: bool = True) -> None:
         """Advance to a later step of this window without training."""
@@ -364,8 +359,8 @@ class DiLoCo(PeerSync):
         # names the option. A later change is more likely a flipped bit: the replica restarts, and loads intact ones.
         if changed and self.outer_step > 0:
             raise StateDamaged(FROZEN_CHANGED)
-        if changed or any(parameter.requires_grad for parameter in self._frozen.parameters):
-            rule = "be true if frozen parameters change during training, or get a gradient later"
+        if changed:
+            rule = "be true if frozen parameters change during training"
             raise ConfigError.must("fault_tolerance.sync_frozen_parameters", rule, False)
 
     def _send(self, request: GlobalRequest) -> _Pending:
@@ -406,9 +401,11 @@ class DiLoCo(PeerSync):
         # The guard has measured the update by now. Afterwards, a damaged one would have the spectrum of any other.
         if (orthogonalizer := self._orthogonalizers.get(fragment)) is not None:
             limit = orthogonalizer.apply(fragment.state.views(buffer.values), limit)
-            fragment.rewrite(buffer.values, edited)
+            fragment.rewrite(buffer.values, edited | fragment.frozen())
         if members_edits is not None and members_edits.exist:
             limit *= members_edits.choose_segments(buffer.values, self.edits.shifts())
+        if not is_exact:
+            fragment.cancel_frozen_residual(buffer.values)
         store_residual = None if (feedback := fragment.state.feedback) is None else feedback.store
         exchange = functools.partial(buffer.sum, None if is_exact else fragment.state.residual, limit, store_residual)
         self.edits.note_sent(edited)
@@ -450,6 +447,10 @@ class DiLoCo(PeerSync):
         if self.edits.are_possible:
             flags = [has_edits, *(bool(weight) and name in edited for name in fragment.names)]
             terms["edits"] = torch.tensor(flags, dtype=torch.float32, device=self._device)
+        if self._may_freeze:
+            frozen = fragment.frozen()
+            flags = [name in frozen for name in fragment.names]
+            terms["frozen"] = torch.tensor([False, *flags], dtype=torch.float32, device=self._device)
         return terms
 
     def _drift(self, surveys: Sequence[ParameterSurvey] = ()) -> WeightDrift:
@@ -545,9 +546,11 @@ class DiLoCo(PeerSync):
         unsent = self.edits.names() - edited
         if applies_mean:
             divisor = fragment.divisor(weight, total["share"][0], is_exact=pending.is_exact)
-            check = OuterStepCheck(total.bound() / divisor, is_sgd=not is_custom(self._config), has_edits=bool(edited))
+            frozen = set(itertools.compress(fragment.names, total["frozen"].tolist()[1:] if self._may_freeze else ()))
+            is_sgd = not is_custom(self._config)
+            check = OuterStepCheck(total.bound() / divisor, is_sgd=is_sgd, has_edits=bool(edited or frozen))
             _, momentum = self._planned_end()
-            fragment.step(total.values.div_(divisor), momentum, alpha, check, edited=edited, kept=unsent)
+            fragment.step(total.values.div_(divisor), momentum, alpha, check, edited=edited, frozen=frozen, kept=unsent)
         else:
             unsent |= pending.sent_edits
             fragment.restore(alpha, kept=unsent)

@@ -122,6 +122,17 @@ class Fragment:
             if name in names and (weight := self.weight):
                 torch.sub(value.to(view.device), local(parameter), out=view).mul_(weight)
 
+    def frozen(self) -> set[str]:
+        """Return the names of the parameters that need no gradient at present."""
+        return {name for name, parameter in self.state.parameters if not parameter.requires_grad}
+
+    def cancel_frozen_residual(self, values: torch.Tensor) -> None:
+        """Subtract FP8's residual from the values of frozen parameters. The sum adds it, and would move them."""
+        if (residual := self.state.residual) is not None and (frozen := self.frozen()):
+            for name, view, error in zip(self.names, self.state.views(values), self.state.views(residual), strict=True):
+                if name in frozen:
+                    view.sub_(error.to(view.device))
+
     def norm(self, buffer: torch.Tensor) -> torch.Tensor:
         """Return the norm of all ranks' pseudo-gradient, without its weight. They must call this together."""
         norms: dict[int, list[torch.Tensor]] = {}
@@ -154,6 +165,7 @@ class Fragment:
         check: OuterStepCheck | None = None,
         *,
         edited: Collection[str] = (),
+        frozen: Collection[str] = (),
         kept: Collection[str] = (),
     ) -> None:
         """Update the global parameters from the mean pseudo-gradient, and ``restore``. Raises StateDamaged.
@@ -161,6 +173,7 @@ class Fragment:
         Args:
             momentum: replaces SGD's.
             edited: the parameters that get the plain mean of the replicas' values.
+            frozen: those that also get that mean, and no share ``alpha``, so that no later outer step moves them.
             kept: the parameters that keep their local values.
         """
         state = self.state
@@ -180,10 +193,11 @@ class Fragment:
             pairs = list(zip(shards[piece], state.globals, strict=True))
             if check is not None:
                 check.measure(pairs, state.moments())
-            state.update(means[piece], {index for index, name in enumerate(self.names[piece]) if name in edited})
+            names = self.names[piece]
+            state.update(means[piece], {index for index, name in enumerate(names) if name in edited or name in frozen})
             if check is not None:
                 check.measure(pairs, state.moments())
-            _mix(self.names[piece], pairs, alpha, kept)
+            _mix(names, pairs, alpha, kept, frozen)
         self._begin_window()
 
     def _pairs_on_device(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
@@ -251,11 +265,15 @@ class Fragment:
 
 
 def _mix(
-    names: Iterable[str], pairs: Iterable[tuple[torch.Tensor, torch.Tensor]], alpha: float, kept: Collection[str]
+    names: Iterable[str],
+    pairs: Iterable[tuple[torch.Tensor, torch.Tensor]],
+    alpha: float,
+    kept: Collection[str],
+    frozen: Collection[str] = (),
 ) -> None:
     for name, (shard, globals_) in zip(names, pairs, strict=True):
         if name not in kept:
-            shard.copy_(globals_.lerp(shard.float(), alpha) if alpha else globals_)
+            shard.copy_(globals_.lerp(shard.float(), alpha) if alpha and name not in frozen else globals_)
 
 
 def split(parameters: list[tuple[str, torch.Tensor]], num_fragments: int) -> list[list[tuple[str, torch.Tensor]]]:

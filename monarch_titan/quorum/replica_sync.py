@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass, field, replace
@@ -22,7 +21,6 @@ from monarch_titan.quorum.state_server import MANAGER
 from monarch_titan.rank.data_position import CommittedBatches, DataPosition, ShardReader
 from monarch_titan.rank.global_request import GlobalRequest
 from monarch_titan.rank.missed_steps import MemberWork, WindowWork
-from monarch_titan.rank.randomness import all_seeded
 from monarch_titan.rank.state_parts import StatePart, StateScope
 from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.rank.weight_edits import WeightEdits
@@ -122,10 +120,6 @@ class ReplicaSync:
 
     def end_step(self) -> None:
         """Note that the trainer's step has returned or raised."""
-
-    def running_callbacks(self) -> contextlib.AbstractContextManager[None]:
-        """Return the context for callbacks that run on all ranks, in which they may edit the weights."""
-        return contextlib.nullcontext()
 
     def count_steps(self, steps: int, *, trained: bool) -> None:
         """Advance in the window. Steps that were not trained lower this replica's weight."""
@@ -278,7 +272,6 @@ class PeerSync(ReplicaSync):
         consumed: the committed positions of all shards.
         float8: options for sending one byte per element.
         guard: by default, one that looks for no outliers.
-        seed: the run's.
     """
 
     has_peers = True
@@ -292,9 +285,7 @@ class PeerSync(ReplicaSync):
         float8: Float8Comm | None,
         guard: BaseGuard | None,
         frozen: FrozenParameters,
-        seed: int,
     ) -> None:
-        self._seed = seed
         self._guard = guard or BaseGuard(consumed)
         self._frozen = frozen
         self._manager = manager
@@ -311,12 +302,6 @@ class PeerSync(ReplicaSync):
         manager = self._manager  # in a quorum, TorchFT transfers this part itself
         own = StatePart(MANAGER, StateScope.ALL & ~StateScope.QUORUM, manager.state_dict, manager.load_state_dict)
         return [own, *self._guard.parts(), *self._frozen.parts()]
-
-    def running_callbacks(self) -> contextlib.AbstractContextManager[None]:
-        # A callback that draws new weights must draw the same in all replicas. The mean of 16 draws has a quarter of
-        # their deviation, and synchronous replicas would differ.
-        has_one_shard = len(self._consumed.counts) == 1
-        return contextlib.nullcontext() if has_one_shard else all_seeded(self._seed, self._clock.step)
 
     def join_quorum(self) -> None:
         if self._in_quorum:

@@ -249,6 +249,11 @@ class ProgressTracker:
         """Note that a user's step has updated the parameters."""
         self._begin(TrainingPhase.PAUSE)
 
+    def renew_pause(self) -> None:
+        """Begin the time limit of a pause anew, because its work has made progress."""
+        if self._phase[1] is TrainingPhase.PAUSE:
+            self._begin(TrainingPhase.PAUSE)
+
     def note_sum_waits(self) -> None:
         """Note that a sum on the GPU has begun and is unfinished, which can hold up the passes. Thread-safe."""
         self._sum_waited_at = time.monotonic()

@@ -19,8 +19,6 @@ from monarch_titan.rank.state_parts import StatePart, StateScope
 RANDOM = "random"
 """The name of its part of the state."""
 
-_DRAWS = "steps_with_draws"
-
 
 class RandomState:
     """Makes a recovered rank draw the numbers that it would have drawn without the failure.
@@ -33,12 +31,6 @@ class RandomState:
         self._waiting: bytes | None = b""
         """The state that applies from the first step on: empty if none was loaded, and None once training has begun."""
         self._has_iterated = False
-        self._own: dict[str, Any] = {}
-        """This replica's state of each generator that draws the numbers of all replicas for now."""
-        self._shared: dict[str, Any] = {}
-        """The states with which that began."""
-        self.steps_with_draws: dict[tuple[str, str], int] = {}
-        """What ``SharedDraws`` has learned. It is saved, so that a resumed run draws the same numbers."""
 
     def parts(self) -> list[StatePart]:
         return [
@@ -48,10 +40,7 @@ class RandomState:
         ]
 
     def _save(self) -> dict[str, bytes]:
-        state = self._waiting
-        if state is None:
-            state = pickle.dumps(_states() | self._own | {_DRAWS: self.steps_with_draws})
-        return {f"rank_{dist.get_rank()}": state}
+        return {f"rank_{dist.get_rank()}": random_state() if self._waiting is None else self._waiting}
 
     def _template(self, ranks: Collection[str]) -> dict[str, bytes]:
         """The states are per rank, so none is loaded if the number of ranks has changed."""
@@ -66,45 +55,9 @@ class RandomState:
         self._waiting = None
         if loaded:
             set_random_state(loaded)
-            self.steps_with_draws = pickle.loads(loaded).get(_DRAWS, {})
             self._has_iterated = True
         elif replica or step:
             _reseed(replica, step)
-
-    def share(self, seed: str, except_for: Collection[str] = ()) -> None:
-        """Draw the same numbers as all replicas, until ``unshare``. The names of generators are as in its result."""
-        self.unshare()
-        before = _states()
-        self._own = {name: state for name, state in before.items() if name not in except_for}
-        _seed_all(xxhash.xxh3_64_intdigest(seed.encode()))
-        random.random()  # from their first number on, these two keep their key for 300 more
-        numpy.random.random()
-        if except_for:
-            _set_states(_states() | {name: before[name] for name in before.keys() & except_for})
-        self._shared = _states() | {"seed": torch.initial_seed()}
-
-    def unshare(self) -> set[str]:
-        """Continue with this replica's own numbers, except where a user's code has chosen a seed meanwhile.
-
-        Returns the names of the generators that have given a shared number.
-        """
-        if not (own := self._own):
-            return set()
-        self._own = {}
-        shared = self._shared
-        now = _states()
-        is_seeded = {
-            "python": now["python"][1][:-1] != shared["python"][1][:-1],
-            "numpy": not numpy.array_equal(now["numpy"][1], shared["numpy"][1]),
-            **dict.fromkeys(("torch", "device"), torch.initial_seed() != shared["seed"]),
-        }
-        _set_states(now | {name: state for name, state in own.items() if not is_seeded[name]})
-        has_drawn = {
-            "python": now["python"] != shared["python"],
-            "numpy": now["numpy"][2] != shared["numpy"][2],
-            **{name: not now[name].equal(shared[name]) for name in now.keys() & {"torch", "device"}},
-        }
-        return {name for name in own if has_drawn[name]}
 
     def iterator(self, make: upstream.MakeIterator) -> Iterator[Any]:
         """Create an iterator over the data. Only the run's first one changes the random state.
@@ -117,14 +70,6 @@ class RandomState:
         if before is not None:
             set_random_state(before)
         return iterator
-
-
-def _seed_all(seed: int) -> None:
-    torch.default_generator.manual_seed(seed)
-    if (accelerator := upstream.accelerator()) is not None:
-        torch.get_device_module(accelerator).manual_seed(seed)
-    random.seed(seed)
-    numpy.random.seed(seed % 2**32)
 
 
 def _reseed(replica: int, step: int) -> None:
@@ -152,23 +97,23 @@ def seeded(run_seed: int, step: int) -> Generator[None]:
 
 
 @contextlib.contextmanager
-def all_seeded(run_seed: int, step: int) -> Generator[None]:
-    """Do as ``seeded`` does, with other numbers, and also for the generators of Python and NumPy."""
-    seed = xxhash.xxh3_64_intdigest(f"{run_seed} {step} all".encode())
+def shared_seed(seed: int) -> Generator[None]:
+    """Make torch, NumPy and Python draw the same numbers in all replicas during a block, as for a reset of weights.
+
+    Afterwards, each replica continues with its own numbers. Use another seed for each draw, such as the step.
+    """
     before = random_state()
-    _seed_all(seed)
+    random.seed(seed)
+    numpy.random.seed(seed % 2**32)
     try:
-        yield
+        with seeded(seed, 0):
+            yield
     finally:
         set_random_state(before)
 
 
 def random_state() -> bytes:
     """Return the pickled state of every random number generator of this process."""
-    return pickle.dumps(_states())
-
-
-def _states() -> dict[str, Any]:
     state: dict[str, Any] = {
         "torch": torch.get_rng_state(),
         "python": random.getstate(),
@@ -176,15 +121,12 @@ def _states() -> dict[str, Any]:
     }
     if (accelerator := upstream.accelerator()) is not None:
         state["device"] = torch.get_device_module(accelerator).get_rng_state()
-    return state
+    return pickle.dumps(state)
 
 
 def set_random_state(saved: bytes) -> None:
     """Restore the generators from the result of ``random_state``."""
-    _set_states(pickle.loads(saved))
-
-
-def _set_states(state: dict[str, Any]) -> None:
+    state = pickle.loads(saved)
     torch.set_rng_state(state["torch"])
     random.setstate(state["python"])
     numpy.random.set_state(state["numpy"])

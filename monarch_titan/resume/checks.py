@@ -47,7 +47,7 @@ SKIP_DATA = "monarch.skip_data"
 
 OF_THE_CLUSTER = (
     *("dump_folder", "hf_assets_path", "training.steps", "monarch", "parallelism", "comm"),
-    *("checkpoint", "checkpointer", "metrics", "profiler", "debug.enable_structured_logging"),
+    *("checkpoint", "checkpointer", "metrics", "profiler", "validator.freq", "debug.enable_structured_logging"),
 )
 """The options that may differ when a run moves. Any other difference makes a start an experiment."""
 

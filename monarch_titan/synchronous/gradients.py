@@ -89,7 +89,7 @@ class GradientSync(PeerSync):
         writer: SnapshotWriter | None = None,
     ) -> None:
         kept = FrozenParameters(frozen, has_user_code=has_user_code)
-        super().__init__(manager, clock, batches, consumed, float8, guard, kept, seed)
+        super().__init__(manager, clock, batches, consumed, float8, guard, kept)
         self._device = parameters_of(model_parts)[0].device
         self._model_parts = model_parts
         self._compares_exactly = compares_exactly

@@ -207,7 +207,6 @@ def _peer_sync(
         frozen=frozen,
         has_user_code=has_user_code,
         may_edit_weights=built.may_edit_weights,
-        seed=seed,
         compares_exactly=compares_exactly,
         saves_residuals=config.monarch.save_inner_optimizer == "each",
         guard=guard,

@@ -17,7 +17,7 @@ from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.runtime.import_path import imported, path_of
 from monarch_titan.titan.base_adapter import ADAPTER
 from monarch_titan.training.recovery import pickles
-from monarch_titan.training.recovery.erased_state import LoadedState, hash_of_tensors
+from monarch_titan.training.recovery.loaded_state import loading_again
 
 if TYPE_CHECKING:
     from monarch_titan.control.events import ReplicaFailed
@@ -57,7 +57,7 @@ class Callback:
     def on_begin(self) -> None:
         """Called before the first step after each start or restart of a replica, once its state is recovered.
 
-        If it replaces a part of the callback's state, that is loaded again.
+        A saved state is loaded again afterwards, so it wins over what this method sets.
         """
 
     def on_step(self) -> None:
@@ -73,7 +73,10 @@ class Callback:
         """Called after a validation with this replica's mean loss, on the same rank as ``on_log``."""
 
     def on_outer_step(self, outer_step: int) -> None:
-        """Called on every rank after an outer step has committed and synchronised the parameters."""
+        """Called on every rank after an outer step has committed and synchronised the parameters.
+
+        A replica without fault tolerance calls it every ``fault_tolerance.sync_steps`` steps, and after its last one.
+        """
 
     def on_heal(self) -> None:
         """Called on every rank after this replica has loaded a peer's state, including that of the callbacks."""
@@ -81,7 +84,7 @@ class Callback:
     def on_end(self) -> None:
         """Called on every rank after the last step.
 
-        A run succeeds without the call of a replica that is given up. The same command then repeats it in all replicas.
+        The run fails if a replica misses it that was not given up earlier. The same command then repeats it in all.
         """
 
     def on_failure(self, failure: ReplicaFailed) -> None:
@@ -232,6 +235,8 @@ class CallbackRunner:
         self._after_untrained = after_untrained
         self._trained_step = 0
         self._callbacks = build_callbacks(config, config.callbacks)
+        self.configured = {path: options(config, path) for path in self._callbacks}
+        """The import path of each callback -> its options."""
         for callback in self._callbacks.values():
             callback.trainer = trainer
         self._overridden = {
@@ -240,8 +245,8 @@ class CallbackRunner:
         self._running: Callable[[], AbstractContextManager[None]] = contextlib.nullcontext
         self._healed = False
         self._seen = _Seen(0, 0)
-        self._loaded: dict[str, LoadedState] = {}
-        """The state of each callback whose ``on_begin`` is still to come."""
+        self._loaded: dict[str, Callable[[], Any]] = {}
+        """For each callback whose ``on_begin`` is still to come, a function that returns its saved state anew."""
         self._registered: dict[str, set[str]] = {}
         """The entries of ``checkpointer.states`` that each callback has added in ``on_setup``."""
         self._has_begun = False
@@ -289,12 +294,13 @@ class CallbackRunner:
         self._has_begun = True
         for path, callback in self._callbacks.items():
             if path in self._overridden["on_begin"]:
-                own_state = self._loaded.pop(path).kept() if path in self._loaded else contextlib.nullcontext()
+                read = self._loaded.pop(path, None)
+                own_state = contextlib.nullcontext() if read is None else loading_again(callback, read)
                 with self._running(), keeping(self._registered.get(path, set())), own_state:
                     call({path: callback}, "on_begin")
 
-    def follow(self, outer_step: int = 0) -> None:
-        """Call the hooks of a healing, of the present step and of the last outer step, unless they have run."""
+    def follow(self, outer_step: int | None) -> None:
+        """Call the hooks of a healing, of the present step and of its outer step, if any, unless they have run."""
         clock = self._clock
         seen = self._seen
         if clock.went_back and clock.lost_edits and clock.step:
@@ -303,7 +309,7 @@ class CallbackRunner:
             self._call_watched("on_outer_step", seen.outer_step)
             return
         self.follow_step()
-        if clock.committed and outer_step > seen.outer_step:
+        if outer_step is not None and outer_step > seen.outer_step:
             self._seen = _Seen(self._seen.step, outer_step)
             self._call_watched("on_outer_step", outer_step)
 
@@ -375,12 +381,10 @@ class CallbackRunner:
     def _states(self) -> dict[str, Any]:
         # Before its on_begin, a callback may lack the attributes that it returns.
         callbacks = self._callbacks.items()
-        return {
-            path: self._loaded[path].read() if path in self._loaded else each.state_dict() for path, each in callbacks
-        }
+        return {path: self._loaded[path]() if path in self._loaded else each.state_dict() for path, each in callbacks}
 
     def _tensor_hashes(self) -> dict[str, int]:
-        return {path: found for path, state in self._states().items() if (found := hash_of_tensors(state))}
+        return {path: found for path, state in self._states().items() if (found := pickles.hash_of_tensors(state))}
 
     def heal(self, state: dict[str, Any]) -> None:
         """Load a peer's state and schedule ``on_heal``."""
@@ -393,7 +397,9 @@ class CallbackRunner:
         states = read()
         for path, callback in self._callbacks.items():
             if path in states and not self._has_begun and path in self._overridden["on_begin"]:
-                self._loaded[path] = LoadedState(callback, states[path], lambda path=path: read()[path])
+                self._loaded[path] = lambda path=path: read()[path]
+                with contextlib.suppress(Exception):  # it may fill a tensor that on_begin creates; a second try raises
+                    callback.load_state_dict(states[path])
             elif path in states:
                 callback.load_state_dict(states[path])
         self._clock.set_lr_factor(state.get("lr_factor", 1.0))

@@ -40,9 +40,9 @@ LATE_AVERAGE = (
 OUTSIDE_UPDATE = f"must step its optimizers in self.train_step(), {SYNCHRONOUS}: no replica averages another update"
 LOST_OPTIMIZER = "steps an optimizer whose state a failure would lose: return that from the trainer's state_dict"
 LATE_STATE = "adds {} to checkpointer.states, where a restart could not restore it in time: add it in __init__"
-OWN_COUNT = (
-    "sets self.step from the variable of its loop, which misses the steps that a replica gets from its peers: loop "
-    "while self.should_continue_training()"
+NEVER_ASKS = (
+    "must loop while self.should_continue_training(), because a failure moves the last step of a run with several "
+    "replicas: put that call into the condition of your loop"
 )
 LATE_COUNT = "must add 1 to self.step before train_step, as TorchTitan does: move that line up"
 REPLACED = "was replaced during training, so a failure would lose its position: change the data inside the first one"
@@ -63,11 +63,17 @@ READS_AHEAD = (
     "and let its state_dict return the position after the batch that was handed out"
 )
 OWN_WRITER = "is not used for a replica's checkpoints, which have their own writer: delete it, or override save"
-
-# This one restarts the replica, or ends the run if that would not help:
 MOVED_END = (
     "has returned before step {}, up to which the run makes up for missed steps: let only "
     "self.should_continue_training() end the loop"
+)
+UNFROZEN = (
+    "has unfrozen {}, which is in no optimizer because it was built frozen: build it unfrozen and freeze it in "
+    "on_setup, or set fault_tolerance.sync_frozen_parameters = true if a further optimizer trains it"
+)
+GROWN_OPTIMIZER = (
+    "has added a parameter to an optimizer, whose state a restarted replica could not load: add it before the "
+    "checkpoint is loaded, and freeze it until it is to be trained"
 )
 
 # These are warnings:

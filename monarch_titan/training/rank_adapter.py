@@ -52,7 +52,7 @@ from monarch_titan.training.batches.batch_feed import BatchFeed
 from monarch_titan.training.batches.data_shards import ShardLoaders, first_batch, share_damage
 from monarch_titan.training.batches.one_pass import OnePass, with_last_pieces
 from monarch_titan.training.batches.replica_data import TrainStep
-from monarch_titan.training.batches.validation import divide_validation
+from monarch_titan.training.batches.validation import ValidationOutcomes, divide_validation
 from monarch_titan.training.callbacks import CallbackLogger, CallbackRunner, overriding
 from monarch_titan.training.code_checks import (
     LATE_STATE,
@@ -67,6 +67,7 @@ from monarch_titan.training.code_checks import (
 )
 from monarch_titan.training.loop import TrainLoop
 from monarch_titan.training.metrics import StepReporter, wandb_names
+from monarch_titan.training.recovery.freezing import Freezing
 from monarch_titan.training.recovery.pinning import pin_slots
 from monarch_titan.training.recovery.registered_states import RegisteredStates
 from monarch_titan.training.recovery.trainer_state import trainer_parts
@@ -192,8 +193,11 @@ class RankAdapter(bases.Adapter):
         self.replica_checkpoints = self.checkpointer if isinstance(self.checkpointer, ReplicaCheckpoints) else None
         validation_manager = self.manager if config.monarch.shard_validation else None
         validation_tokens = None
+        self._validations = ValidationOutcomes(
+            self.context, self.refuse, reports=self.reports_loss(), is_share=validation_manager is not None
+        )
         if options.validates:
-            validation_tokens = divide_validation(self, options, validation_manager, self.context, self.device)
+            validation_tokens = divide_validation(self, options, validation_manager, self.device, self._validations)
         # A stop at step 400 usually sets ``training.steps`` to 400. Code that was written for torchrun, in a trainer or
         # in a checkpointer, would then take that step for the last one, and may publish its model as the final one.
         if not self._extends_ours and not (self.is_stock and is_stock(type(self.checkpointer))):
@@ -377,6 +381,7 @@ class RankAdapter(bases.Adapter):
         self._user_states = RegisteredStates(
             self.registered_states(), (*TITAN_STATES, *self.other_tensor_states(), REPLICA)
         )
+        self._freezing = Freezing(self.model_parts, self.optimizers, self.callbacks.configured)
         loop = self.loop = build_loop(self.config, context, self.manager, clock, self._components())
         loop.sync.note_share(self.config.torchtitan.start.step_share)
         self.followed_dataloader = self.dataloader
@@ -393,7 +398,9 @@ class RankAdapter(bases.Adapter):
             self.validator.should_validate = lambda step: not clock.has_passed_step and is_due(step)
         if self.replica_checkpoints is not None:
             self._user_states.restored |= self.replica_checkpoints.restored_states()
-        self.callbacks.start(loop.sync.outer_step, loop.sync.running_callbacks)
+        self.callbacks.start(
+            loop.sync.outer_step if self.has_peers else self._outer_step or 0, loop.sync.edits.watching
+        )
         loop.recover()
         if has_not_loaded and self.replica_checkpoints is not None:
             self._expect_late_load(self.replica_checkpoints, loop)
@@ -403,7 +410,7 @@ class RankAdapter(bases.Adapter):
             self.save_checkpoint()
         self._begin_callbacks()
         self._follow_window(begins=not (context.attempt and context.sources.heals))
-        self.callbacks.follow(loop.sync.outer_step)
+        self.callbacks.follow(self._outer_step)
         self._restore_late_states(last_chance=False)  # those that on_heal or on_outer_step has registered
         # TorchTitan's loop saves only after a step. But the recovery may have ended the run, or may have included the
         # outer step of step 100, after which the peers save. This replica's part of that checkpoint would be missing.
@@ -418,7 +425,8 @@ class RankAdapter(bases.Adapter):
         loop.sync.edits.watch(bool(self.methods))  # a user's trainer may edit the weights at any time
 
     def _begin_callbacks(self) -> None:
-        self.callbacks.begin(self._user_states.keeping)
+        with self._freezing.kept():
+            self.callbacks.begin(self._user_states.keeping)
         self._restore_late_states(last_chance=False)
 
     def _before_skip(self) -> None:
@@ -518,6 +526,8 @@ class RankAdapter(bases.Adapter):
             *self.callbacks.parts(),
             *self._window_start.parts(),
             *self.randomness.parts(),
+            *self._freezing.parts(),
+            *(self._validations.parts() if self.options.validates else []),
         ]
         return TrainerComponents(
             parts=parts,
@@ -604,6 +614,7 @@ class RankAdapter(bases.Adapter):
         # so the steps since the last regular checkpoint would be lost.
         if not (wanted or self.clock.at_end):
             self.clock.end_here(interrupted=False)
+            self.callbacks.follow(self._outer_step)
             self.save_checkpoint()
         return wanted
 
@@ -633,18 +644,30 @@ class RankAdapter(bases.Adapter):
         self.has_stale_batch = False
         self._follow_window()
         if self.config.monarch.callbacks:
-            self.callbacks.follow(loop.sync.outer_step if loop else 0)
+            self.callbacks.follow(self._outer_step)
         if not self.stepped:
             self._check_first_step()
         self._restore_late_states(last_chance=True)
         if self.config.monarch.callbacks and not self.has_peers:  # no outer step would apply their request
             request = clock.submit()
             clock.apply(request.on_all_ranks(self.device))
+            self.callbacks.follow(self._outer_step)  # the request may have made this step the last
         if not self.stepped:
             self.stepped = True
             LateSources.trains_since = time.time()
             # TorchTitan recognizes its first step by the number, so it would miss that step after healing.
             self.use_training_timeouts()
+
+    @property
+    def _outer_step(self) -> int | None:
+        """The number of the outer step that has followed the last step, or that would have with peers. Else None."""
+        clock = self.clock
+        if self.loop is not None and self.has_peers:
+            return self.loop.sync.outer_step if clock.committed else None
+        windows, steps = divmod(clock.step, self.config.fault_tolerance.interval)
+        if steps == 0:
+            return windows
+        return windows + 1 if clock.at_end and not clock.interrupted else None
 
     @functools.cached_property
     def _window_start(self) -> WindowStart:
@@ -729,6 +752,9 @@ class RankAdapter(bases.Adapter):
         """Measure or average the complete gradients of a step."""
         assert self.loop is not None
         self.one_pass.report_step(is_idle=self.loop.context.idle)
+        syncs_frozen = self.config.fault_tolerance.sync_frozen_parameters
+        if self.has_peers and (reason := self._freezing.refusal(syncs_frozen=syncs_frozen)):
+            self.refuse("your code", reason)
         # A user's step may have changed the state by now, and so may any hook of a registered object.
         overrides_step = any(name in self.methods for name in STEP_METHODS)
         may_have_changed = overrides_step or bool(self._user_states.names())

@@ -27,7 +27,7 @@ from monarch_titan.titan.text_loader import LocalTextDataLoader
 from tests.support import ROOT
 
 NAMES = {
-    "": "load train ConfigError RunFailed __version__ Action Callback MonarchTrainer RecoveryPolicy",
+    "": "load train ConfigError RunFailed __version__ Action Callback MonarchTrainer RecoveryPolicy shared_seed",
     "monitor.summary": "RunSummary",
     "control.events": "from_json",
     "control.requests": "Interrupted",

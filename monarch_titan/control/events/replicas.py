@@ -205,7 +205,7 @@ class ReplicaFinished(Event):
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class OnEndMissed(Event):
-    """The run succeeds although ``on_end`` has never returned in some replicas: they are lost, or have no hosts."""
+    """``on_end`` has never returned in some replicas. The run fails, unless they were given up before its last step."""
 
     replicas: list[int]
     callbacks: list[str]

@@ -65,8 +65,7 @@ class AverageReader(CheckpointReader):
             load_alone(state := {name: torch.empty(sizes[name])}, self)
             if state[name].any():
                 return
-        remedy = "on_outer_step needs fault_tolerance.enable = true"
-        raise ConfigError(f"--ema must be omitted for {self.path}, whose average was never updated: {remedy}.")
+        raise ConfigError(f"--ema must be omitted for {self.path}, whose average was never updated.")
 
     def _keys(self, metadata: Metadata) -> dict[str, str]:
         """Return the name of a weight -> the key of its average."""

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
+import itertools
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from typing import Any
 
 import torch
@@ -64,6 +66,21 @@ def _group(section: Mapping[str, Any], parameter: str) -> Mapping[str, Any]:
 def _arguments(kind: type[Optimizer]) -> set[str]:
     """Return the argument names of an optimizer and its base classes. AdamW, for example, derives from Adam."""
     return {name for base in kind.__mro__ for name in inspect.signature(base.__init__).parameters}
+
+
+@contextlib.contextmanager
+def allocating_state(optimizers: Iterable[Optimizer], has_state: Callable[[str], bool]) -> Generator[None]:
+    """Let TorchTitan allocate optimizer state for the parameters that ``has_state`` accepts by name, frozen or not."""
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    before = [(parameter, parameter.requires_grad) for group in groups for parameter in group["params"]]
+    for group in groups:
+        for name, parameter in itertools.zip_longest(group.get("param_names", ()), group["params"], fillvalue=""):
+            parameter.requires_grad_(has_state(name))
+    try:
+        yield
+    finally:
+        for parameter, requires_grad in before:
+            parameter.requires_grad_(requires_grad)
 
 
 def follow_schedules(schedulers: Iterable[LRScheduler]) -> None:

@@ -6,6 +6,7 @@ data, and whether any has failed to read it. A rank that has finished takes part
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import logging
@@ -21,6 +22,7 @@ from monarch_titan.errors import one_line
 from monarch_titan.installation.stock import has_released_name, users_methods
 from monarch_titan.quorum.manager import ReplicaManager
 from monarch_titan.rank.context import ReplicaContext
+from monarch_titan.rank.state_parts import StatePart, StateScope
 from monarch_titan.rank.tensors import from_all_ranks, rank_count
 from monarch_titan.runtime.assignments import replaced
 from monarch_titan.titan.base_adapter import BaseAdapter
@@ -38,14 +40,17 @@ def divide_validation(
     adapter: BaseAdapter,
     options: TitanOptions,
     manager: ReplicaManager | None,
-    context: ReplicaContext | None,
     device: torch.device,
+    outcomes: ValidationOutcomes,
 ) -> ValidationBatches | None:
     """Wrap a validator's data. With ``manager``, each member of a quorum validates a share, and counts its tokens."""
     validator = adapter.validator
+    if "validate" in users_methods(type(validator)):  # it may read its batches where we cannot see them
+        validator.validate = functools.partial(
+            _noting_passes, adapter.trainer, outcomes.note_progress, validator.validate
+        )
     if not hasattr(validator, "dl_config"):  # a user's validator that reads its data in its own way
         return None
-    is_share = manager is not None
     if manager is not None:
         validator.dl_config = QuorumShardedConfig(validator.dl_config, manager)
     if "validate" in users_methods(type(validator)) and options.validation_steps == -1:
@@ -56,14 +61,19 @@ def divide_validation(
     validations = ValidationBatches(
         adapter, options, device, has_tokens=loop.__module__.startswith("torchtitan.components.")
     )
-
-    def report(step: int, error: str) -> None:
-        if context is not None and adapter.reports_loss():
-            context.report(ValidationSkipped(replica=context.replica, step=step, error=error, is_share=is_share))
-
     _observe(loop)
-    setattr(validator, AROUND_LOOP, functools.partial(validations.run, report))
-    return validations if is_share else None
+    setattr(validator, AROUND_LOOP, functools.partial(validations.run, outcomes))
+    return None if manager is None else validations
+
+
+def _noting_passes(
+    trainer: Any, note: Callable[[], None], validate: Callable[..., Any], *given: Any, **named: Any
+) -> Any:
+    """Call ``validate``, and ``note`` before each of its forward passes."""
+    with contextlib.ExitStack() as hooks:
+        for model in trainer.model_parts:
+            hooks.enter_context(model.register_forward_pre_hook(torch.compiler.disable(lambda *_: note())))
+        return validate(*given, **named)
 
 
 @functools.cache
@@ -96,6 +106,48 @@ class NotValidated(Exception):
     """Ends a validation on all ranks before the same pass. Its text is the reader's error, or empty without data."""
 
 
+class ValidationOutcomes:
+    """Tells the controller how a rank's validations go. Without ``context``, as under torchrun, it tells nobody.
+
+    Args:
+        reports: whether this rank reports for its replica.
+        is_share: whether the replicas divide the data.
+        refuse: ends the run because of a part of the job.
+    """
+
+    def __init__(
+        self, context: ReplicaContext | None, refuse: Callable[[str, str], None], *, reports: bool, is_share: bool
+    ) -> None:
+        self._context = context
+        self._refuse = refuse
+        self._reports = reports
+        self._is_share = is_share
+        self._has_read = False
+        """Whether any validation of the run has read its data."""
+
+    def parts(self) -> list[StatePart]:
+        return [StatePart("has_validated", StateScope.ALL, lambda: self._has_read, self._load)]
+
+    def _load(self, has_read: bool) -> None:
+        self._has_read = has_read
+
+    def note_progress(self) -> None:
+        """Keep a validation that takes long from counting as a hang."""
+        if self._context is not None:
+            self._context.progress.renew_pause()
+
+    def note_success(self) -> None:
+        self._has_read = True
+
+    def note_skipped(self, step: int, error: str) -> None:
+        """Report a validation without a result. A later error may pass, but one in the first ends the run."""
+        if error and not self._has_read:
+            self._refuse("validator.dataloader", f"cannot be read in the run's first validation: {error}")
+        elif self._context is not None and self._reports:
+            replica = self._context.replica
+            self._context.report(ValidationSkipped(replica=replica, step=step, error=error, is_share=self._is_share))
+
+
 class ValidationBatches:
     """Gives TorchTitan's validator the same number of batches on all ranks, and ends it if the data fails.
 
@@ -113,24 +165,26 @@ class ValidationBatches:
         self.tokens = 0
         """The replica's tokens in the loss of its last validation, which TorchTitan's validator does not tell."""
 
-    def run(self, report: Callable[[int, str], None], validate: Callable[[], Any]) -> Any:
-        """Call the validator's method. If it gets no result, ``report`` the step and the error, and keep training."""
+    def run(self, outcomes: ValidationOutcomes, validate: Callable[[], Any]) -> Any:
+        """Call the validator's method. If that gets no result, put back what it has changed, and return None."""
         adapter = self._adapter
         metrics = adapter.metrics_processor
         window = adapter.throughput_counters()  # a validation uses them too, and resets them only if it finishes
         modes = {module: module.training for model in adapter.trainer.model_parts for module in model.modules()}
         config = adapter.validator.dl_config
-        agreed = _AgreedConfig(config.config if isinstance(config, LockstepConfig) else config, self)
+        agreed = _AgreedConfig(config.config if isinstance(config, LockstepConfig) else config, self, outcomes)
         try:
             with replaced(adapter.validator, dl_config=agreed):
-                return validate()
+                result = validate()
         except NotValidated as error:
             vars(metrics).update(window)
             for module, training in modes.items():
                 module.training = training
             logger.warning("nothing was validated at step %d: %s", adapter.step, str(error) or "there is no data")
-            report(adapter.step, str(error))
+            outcomes.note_skipped(adapter.step, str(error))
             return None
+        outcomes.note_success()
+        return result
 
     def batches(self, config: Any, runtime: dict[str, Any]) -> Generator[Any]:
         """Yield this rank's batches of one validation. Raises NotValidated. All ranks must iterate together."""
@@ -189,6 +243,10 @@ class ValidationBatches:
 @dataclass(frozen=True, slots=True)
 class _AgreedConfig(WrappedConfig):
     validations: ValidationBatches
+    outcomes: ValidationOutcomes
 
     def build(self, **runtime: Any) -> Generator[Any]:
-        return self.validations.batches(self.config, runtime)
+        with contextlib.closing(self.validations.batches(self.config, runtime)) as batches:
+            for batch in batches:
+                self.outcomes.note_progress()
+                yield batch

@@ -8,6 +8,10 @@ from collections.abc import Mapping
 from typing import Any
 
 import torch
+import xxhash
+
+from monarch_titan.rank.tensors import local, quick_checksum
+from monarch_titan.snapshots.serialization import is_plain
 
 LARGE_BYTES = 2**16
 
@@ -26,6 +30,27 @@ def dumps(value: object) -> tuple[bytes, dict[str, bytes]]:
 def loads(pickled: bytes, tensors: Mapping[str, bytes]) -> Any:
     """Return the value that ``dumps`` or ``pickle.dumps`` has saved."""
     return _Unpickler(pickled, tensors).load()
+
+
+def hash_of_tensors(value: object) -> int:
+    """Return a hash of the tensors in a value, or 0. A single number, or one repeated throughout, does not count."""
+    finder = _TensorFinder(io.BytesIO())
+    finder.dump(value)
+    shards = (each.float() for each in finder.shards if is_plain(each) and not (each.is_meta or each.is_complex()))
+    found = [(each.shape, quick_checksum([each])) for each in shards if each.numel() and each.min() != each.max()]
+    return xxhash.xxh3_64_intdigest(repr(found).encode()) if found else 0
+
+
+class _TensorFinder(pickle.Pickler):
+    def __init__(self, file: io.BytesIO) -> None:
+        super().__init__(file)
+        self.shards: list[torch.Tensor] = []
+
+    def persistent_id(self, obj: Any) -> int | None:
+        if not isinstance(obj, torch.Tensor):
+            return None
+        self.shards.append(local(obj.detach()))
+        return len(self.shards)
 
 
 class _Pickler(pickle.Pickler):

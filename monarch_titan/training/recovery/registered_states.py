@@ -19,7 +19,6 @@ from torch.distributed.tensor import DTensor
 
 from monarch_titan.rank.state_parts import StatePart, StateScope
 from monarch_titan.rank.tensors import host_copy, live, local
-from monarch_titan.training.recovery.erased_state import erased, values_of
 
 logger = logging.getLogger(__name__)
 
@@ -67,14 +66,12 @@ class RegisteredStates:
 
     @contextlib.contextmanager
     def keeping(self, names: Collection[str]) -> Generator[None]:
-        """Load those of some restored entries again that a block erases. Meanwhile they are also in host memory."""
-        states = {name: _state_of(self._states[name]) for name in self.restored.intersection(names, self._states)}
-        kept = {name: (_saved(state, host_copy), values_of(state)) for name, state in states.items()}
-        del states  # the block may replace their tensors
+        """Enclose ``on_begin``, and then load those of these entries again that were restored before it."""
+        restored = self.restored.intersection(names, self._states)
+        saved = {name: _saved(_state_of(self._states[name]), host_copy) for name in restored}
         yield
-        for name, (saved, values) in kept.items():
-            if name in self._states and erased(values, values, values_of(_state_of(self._states[name]))):
-                self._load_one(name, saved)
+        for name in saved.keys() & self._states.keys():
+            self._load_one(name, saved[name])
 
     def adopt(self, *, last_chance: bool) -> list[str]:
         """Restore the objects that have appeared since the last call. Returns those that no snapshot had.

@@ -16,6 +16,7 @@ from monarch_titan.installation.stock import users_methods
 from monarch_titan.rank.state_parts import StatePart, StateScope, pickled
 from monarch_titan.rank.tensors import live, local, persistent_buffers, sharded
 from monarch_titan.titan import installed
+from monarch_titan.titan.stepping.optimizers import allocating_state
 
 State = dict[str, Any]
 Modules = Sequence[torch.nn.Module]
@@ -99,6 +100,11 @@ def frozen_parameters(model_parts: Modules, optimizers: Any) -> list[torch.Tenso
     return [each for _, each in _named_parameters(model_parts) if not each.requires_grad and id(each) not in optimized]
 
 
+def optimizer_size(optimizers: Any) -> int:
+    """Return the number of parameters in the inner optimizers."""
+    return sum(len(_parameters(optimizer)) for optimizer in optimizers.optimizers)
+
+
 def _named_parameters(model_parts: Modules) -> list[tuple[str, torch.Tensor]]:
     models = enumerate(map(sharded, model_parts))
     return [(f"{index}.{name}", tensor) for index, model in models for name, tensor in model.named_parameters()]
@@ -180,14 +186,15 @@ def _allocate_state(optimizer: torch.optim.Optimizer) -> None:
     optimizer.zero_grad(set_to_none=True)
     optimizer.state.clear()
     allocate = allocate_muon_state if is_muon(optimizer) else installed.trainer().init_optim_state
-    allocate(optimizer)
+    with allocating_state([optimizer], lambda _: True):
+        allocate(optimizer)
     for parameter, gradient in zip(_parameters(optimizer), gradients, strict=True):
         parameter.grad = gradient  # CUDA graphs need them at the same addresses
 
 
 def _parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
-    """Return the trainable parameters, in the same order in every replica."""
-    return [parameter for group in optimizer.param_groups for parameter in group["params"] if parameter.requires_grad]
+    """Return its parameters, in the same order in every replica. Those that are frozen at present count too."""
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def optimizer_tensors(optimizers: Any) -> list[torch.Tensor]:

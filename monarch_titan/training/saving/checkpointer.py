@@ -55,7 +55,7 @@ from monarch_titan.titan.configuration import stored_options
 from monarch_titan.titan.contract import Exporter
 from monarch_titan.titan.model.routing import record_routing
 from monarch_titan.titan.saving.checkpoint_reader import load_alone
-from monarch_titan.titan.stepping.optimizers import ChangedOptions
+from monarch_titan.titan.stepping.optimizers import ChangedOptions, allocating_state
 from monarch_titan.titan.text.local_text import data_layout
 from monarch_titan.training.callbacks import CALLBACKS, SHARDS
 from monarch_titan.training.saving.background import BackgroundSaves, CheckpointContents, failure_reason
@@ -305,12 +305,13 @@ class ReplicaCheckpoints(bases.Checkpointer):
         by_rank = [name for name in states if name not in (*SHARDED, *excluded)]
         self.exclude_from_loading = [name for name in excluded if name.partition(".")[0] not in by_rank]
         self.states = {name: each for name, each in states.items() if name not in by_rank}
+        self.__reader = installed.checkpoint_reader(folder, states["model"].model)
         try:
-            loaded = super()._load(chosen)
+            with allocating_state(getattr(states.get("optimizer"), "optimizers", ()), _has_state(self.__reader)):
+                loaded = super()._load(chosen)
         finally:
             self.states = states
             self.exclude_from_loading = excluded
-        self.__reader = installed.checkpoint_reader(folder, states["model"].model)
         if DATALOADER in by_rank and self.load_older_position(self.__reader):
             by_rank.remove(DATALOADER)
         self.__load_by_rank(by_rank, folder, self.__reader)
@@ -338,7 +339,8 @@ class ReplicaCheckpoints(bases.Checkpointer):
         """Start a save in the background. Only the last one is complete when this returns."""
         if self.__saves is None:  # TorchTitan's seed checkpoint, from before the loop
             return super()._save(curr_step, last_step)
-        last_step = last_step and not (self.__clock.is_in_added_steps and self.__save_is_due)  # a loop's earlier end
+        # A user's loop may compare the step with the ``training.steps`` that it read before a failure moved the end.
+        last_step = last_step and not (self.__clock.is_in_added_steps and self.__save_is_due)
         last_step = last_step or (self.__clock.interrupted and self.__clock.at_end)  # which a plain trainer cannot see
         if curr_step != self.__clock.step or (self.__clock.at_end and not last_step):  # a user's loop has its own count
             return False
@@ -494,6 +496,13 @@ class ReplicaCheckpoints(bases.Checkpointer):
         if dist.get_rank() == 0:
             self.__context.report(ExportRefused(replica=self.__context.replica, step=step, reason=obstacle))
         return False
+
+
+def _has_state(reader: dcp.StorageReader) -> Callable[[str], bool]:
+    """Return the test of whether to load a parameter's optimizer state. It has none if it was frozen in all steps."""
+    paths = (key.split(".") for key in reader.read_metadata().state_dict_metadata if key.startswith("optimizer."))
+    owners = {".".join(path[:end]) for path in paths for end in range(len(path))}
+    return lambda name: f"optimizer.state.{name}" in owners or f"optimizer.param_groups.{name}" not in owners
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from typing import Any
 from monarch_titan.control.trainer_reports import FIRST_BATCHES
 from monarch_titan.installation.stock import is_stock
 from monarch_titan.rank.data_position import DataPosition
-from monarch_titan.rank.randomness import all_seeded, random_state, set_random_state
+from monarch_titan.rank.randomness import random_state, set_random_state, shared_seed
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.batches.batch_feed import BatchDraws
 from monarch_titan.training.code_checks import NO_POSITION, OTHER_POSITION, READS_AHEAD, fingerprint
@@ -116,7 +116,7 @@ class UsersBatches:
             return
         # With the rank's next random numbers, random data would look like a jump ahead. And the data may end here, or
         # allow only one reader at a time.
-        with all_seeded(first, 0), contextlib.suppress(Exception):
+        with shared_seed(first), contextlib.suppress(Exception):
             batches = loop.data.loaders.batches(shard)
             batches.return_to(DataPosition(shard=shard, drawn=1, state=pickle.loads(state), ended=False))
             resumed = [fingerprint(next(batches)) for _ in range(RESUMED_STEPS * loop.step_batches)]

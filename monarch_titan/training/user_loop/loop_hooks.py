@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from monarch_titan.installation.stock import code_in, is_running, names_in
+from monarch_titan.installation.stock import is_running, names_in
 from monarch_titan.rank.state_parts import StatePart, StateScope
 from monarch_titan.runtime.timeouts import FAILING_SAVE_SECONDS
 from monarch_titan.titan import bases
@@ -26,8 +26,7 @@ from monarch_titan.training import code_checks
 from monarch_titan.training.batches.batch_feed import BatchFeed
 from monarch_titan.training.rank_adapter import RankAdapter
 from monarch_titan.training.user_loop.batch_checks import UsersBatches
-from monarch_titan.training.user_loop.own_loop import OwnCount, sets_step_from_loop
-from monarch_titan.training.user_loop.shared_draws import SharedDraws
+from monarch_titan.training.user_loop.own_loop import OwnCount
 
 
 class _Ended(BaseException):
@@ -87,7 +86,6 @@ class TrainLoopHooks:
         self._has_gradients = False
         self._has_drawn = False
         self._draws = 0
-        self._shared_draws: SharedDraws | None = None
         self._in_users_step = False
         """Whether the passes are in a user's ``train_step``, which may do anything before and after them."""
         self._awaits_batch = False
@@ -102,10 +100,8 @@ class TrainLoopHooks:
         """Whether the loop has finished a call of ``train_step``."""
         self._last_result: Any = None
         self._surplus_calls = 0
-        self._first_step = 0
-        self._known_ends: set[int] = set()
-        """The last steps that the loop can have read before its first: the configuration's, and the run's by then."""
-        self._step_before_call = 0
+        self._has_asked = False
+        """Whether the loop has ever called ``should_continue_training``."""
 
     def install(self, *, is_overridden: bool) -> None:
         """Wrap the trainer's methods. ``is_overridden``: its ``train_step`` is not MonarchTrainer's."""
@@ -148,10 +144,8 @@ class TrainLoopHooks:
             try:
                 with contextlib.suppress(_Ended), exit_rule:
                     result = loop(*arguments, **keywords)
-                if self._has_own_train and not (self._has_finished or is_titans_loop):
-                    self._restart_if_loop_has_run_out()
                 if not self._has_finished:
-                    self._finish()
+                    self._finish(is_users_loop=self._has_own_train and not is_titans_loop)
             except Exception:
                 # A checkpoint may be half written in the background. If the process failed at once, the restart would
                 # have to go back to the one before it.
@@ -169,8 +163,6 @@ class TrainLoopHooks:
         if rank.context is None:
             return
         if self._has_own_train:
-            if rank.shares_shards and any(map(sets_step_from_loop, code_in(*rank.users_classes))):
-                rank.checks.refuse("train", code_checks.OWN_COUNT)
             loaded = rank.context.sources.load_step or 0
             self._count = OwnCount(rank.clock, rank.checks, rank.loop_step_increment, loaded)
             for owner, name in rank.load_methods():
@@ -181,8 +173,6 @@ class TrainLoopHooks:
                 stack.enter_context(optimizer.register_step_pre_hook(self._before_update))
         if rank.methods:  # a user's method may step an optimizer itself
             self._follow_all_optimizers(stack)
-            if rank.shares_shards:
-                self._share_draws(stack)
         if "train_step" in rank.methods:
             last = rank.optimizers.optimizers[-1]
             stack.enter_context(last.register_step_post_hook(self._after_update))
@@ -201,24 +191,9 @@ class TrainLoopHooks:
             if threading.current_thread() is self._thread:
                 updates.pop().close()
                 self._check_optimizer(optimizer)
-                if self._shared_draws is not None and not updates and self._in_passes:
-                    self._shared_draws.note_update(self._rank.step)
 
         stack.enter_context(register_optimizer_step_pre_hook(begin))
         stack.enter_context(register_optimizer_step_post_hook(end))
-
-    def _share_draws(self, stack: contextlib.ExitStack) -> None:
-        rank = self._rank
-        draws = self._shared_draws = SharedDraws(rank.randomness, rank.options.seed or 0)
-
-        @torch.compiler.disable
-        def before_forward(*_: object) -> None:
-            if self._in_passes:
-                draws.note_forward_pass()
-
-        for model in rank.model_parts:
-            stack.enter_context(model.register_forward_pre_hook(before_forward))
-        stack.callback(rank.randomness.unshare)
 
     def _check_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Refuse a further optimizer of the model's weights in the first step, if nothing can save its state."""
@@ -243,11 +218,8 @@ class TrainLoopHooks:
         if self._count is not None and self._rank.step:
             self._count.loaded = self._rank.step
         # After a restart, the state may be newer than the checkpoint. A loop over range(self.step, ...) needs its step.
-        # It also needs the end, which the steps that make up for a failure have moved.
         context = self._rank.context
-        record = self._rank.config.torchtitan.start.record
-        has_moved = context is not None and (context.attempt or (record is not None and record.make_up.added))
-        if self._count is not None and has_moved and not self._is_loading:
+        if self._count is not None and context is not None and context.attempt and not self._is_loading:
             with self._count.between_steps():
                 self._begin_training()
         return result
@@ -256,6 +228,7 @@ class TrainLoopHooks:
         clock = self._rank.clock
         if self._thread is None or self._in_step:
             return method()
+        self._has_asked = True
         if self._step_follows is None:
             follows = self._prepare_next_step(method)
         elif self._rank.has_peers:
@@ -295,8 +268,6 @@ class TrainLoopHooks:
             rank.dataloader.load_state_dict(early.state)
         rank.begin_training()
         if not self._steps_begun:
-            self._first_step = rank.step
-            self._known_ends = {rank.clock.last_step - rank.clock.added_steps, rank.clock.last_step}
             self._last_finished_step = rank.step
         if early is not None and (rank.step or self._needs_peer_state):
             # The run continues, but the loop holds the first batches of the data, and we cannot take them back.
@@ -309,41 +280,7 @@ class TrainLoopHooks:
     def _needs_peer_state(self) -> bool:
         return self._rank.loop is not None and self._rank.loop.sync.needs_peer_state
 
-    @property
-    def _has_run_out(self) -> bool:
-        """Whether the loop has returned at an end that no longer holds, and not by its own choice.
-
-        Failures move the end, and a loop over a range also spends calls on a window that is undone.
-        """
-        clock = self._rank.clock
-        if clock.ends_here or clock.last_step - clock.step <= 1:  # the save takes a step
-            return False
-        if not self._steps_begun:
-            return clock.is_in_added_steps
-        has_counted = {self._steps_begun, self._first_step + self._steps_begun} & self._known_ends
-        return bool(has_counted) or any(self._step_before_call < end <= clock.step for end in self._known_ends)
-
-    def _restart_if_loop_has_run_out(self) -> None:
-        """Save and raise, so that the loop trains the rest in a new process."""
-        rank = self._rank
-        if self._count is not None:
-            self._count.rewind()
-        # Without the save, the restart could go back to before the end had moved, again and again.
-        if not (rank.stepped and rank.loop is not None and self._has_run_out and rank.options.checkpoints):
-            return
-        line = f"{rank.methods['train']} {self._moved_end()}"
-        self._save_after_loop(ends=False)
-        if not rank.clock.at_end:
-            rank.wait_for_checkpoint()
-            raise RuntimeError(line)
-        self._count = None  # it has not seen those steps
-        self._step_follows = False
-
-    def _moved_end(self) -> str:
-        clock = self._rank.clock
-        return code_checks.MOVED_END.format(clock.last_step)
-
-    def _finish(self) -> None:
+    def _finish(self, *, is_users_loop: bool) -> None:
         rank = self._rank
         if self._count is not None:
             self._count.rewind()
@@ -351,16 +288,11 @@ class TrainLoopHooks:
         # steps of its window would reach no outer step, and its peers would wait for it.
         if rank.context is not None and self._prepare_next_step():
             clock = rank.clock
-            has_state = not self._needs_peer_state
-            if self._has_own_train and self._has_run_out and has_state:  # no restart can help this loop
-                if not rank.options.checkpoints:
-                    rank.checks.refuse("train", self._moved_end())
-                rank.checks.refuse_after_saving("train", f"{self._moved_end()}, and repeat the command")
-                self._save_after_loop(ends=True, interrupts=True)
+            if is_users_loop and clock.is_in_added_steps and not self._needs_peer_state:
+                rank.refuse("train", code_checks.MOVED_END.format(clock.last_step))
+                self._save_after_loop(interrupts=True)
             elif rank.stepped:
-                self._save_after_loop(ends=True)
-            elif clock.is_in_added_steps and has_state:  # no further start would take the step that is left
-                self._save_after_loop(ends=True, finishes=True)
+                self._save_after_loop(interrupts=False)
             elif rank.has_peers and rank.context.sources.heals:  # on_end might get the model of step 0
                 raise RuntimeError("the training loop has ended before this replica had rejoined its peers")
             elif not self._steps_begun:  # it has never called train_step, so any training was not averaged
@@ -379,8 +311,8 @@ class TrainLoopHooks:
             rank.loop.finish()
             self._is_released = True
 
-    def _save_after_loop(self, *, ends: bool, **reasons: bool) -> None:
-        """Let all replicas save, or save and end, after a loop has returned. Peers hear of that in an outer step."""
+    def _save_after_loop(self, *, interrupts: bool) -> None:
+        """Let all replicas save and end after a loop has returned. Peers hear of that in an outer step."""
 
         def end_the_data(_: Iterator[Any]) -> None:
             raise bases.Trainer.DataExhausted
@@ -393,16 +325,15 @@ class TrainLoopHooks:
         clock = rank.clock
         assert rank.loop is not None
         loop = rank.loop
-        returned = self._last_finished_step
-        clock.request(**{"ends" if ends else "saves": True}, **reasons)
+        clock.request(ends=True, interrupts=interrupts)
         if self._is_synchronous:  # the outer step needs gradients
             self._take_further_step()
         clock.move_to(self._last_finished_step)
-        while not clock.at_end and (ends or (clock.save_step or 0) <= returned):
+        while not clock.at_end:
             # Usually we pretend that the data has ended, which leads to a last outer step. But if the loop has returned
             # right after an outer step, the window is empty, and none would follow. The peers would never hear of the
             # end. So we count one step without data.
-            needs_step = loop.sync.window and not (ends and loop.sync.has_local_steps)
+            needs_step = loop.sync.window and not loop.sync.has_local_steps
             clock.move_to(clock.step + rank.loop_step_increment)
             with rank.counting_step():
                 loop.step(count_idle_step if needs_step else end_the_data, self.feed.own, must_save_now=lambda: True)
@@ -413,6 +344,7 @@ class TrainLoopHooks:
         rank = self._rank
         last = self._last_finished_step
         self._count = None
+        self._has_asked = True
         rank.clock.move_to(last + rank.loop_step_increment)
         try:
             rank.trainer.train_step(self.feed.generator(rank.dataloader))
@@ -429,6 +361,9 @@ class TrainLoopHooks:
         if self._in_step or not rank.is_built:
             return train_step(*arguments, **keywords)
         is_replica = rank.context is not None and self._thread is not None
+        # A loop may ask at its bottom, so only its second step shows that it never does.
+        if is_replica and rank.shares_shards and self._has_returned and not self._has_asked:
+            rank.checks.refuse("train", code_checks.NEVER_ASKS)
         if is_replica and not self._prepare_next_step():
             # A loop such as ``for step in range(1000)`` knows nothing of a stop, or of the 600 steps before a restart.
             # It would train beyond the last step, where no peer joins its quorums. Its remaining calls do nothing, so
@@ -446,9 +381,6 @@ class TrainLoopHooks:
         try:
             with self._count.step() if self._count else contextlib.nullcontext(), rank.counting_step():
                 self._last_finished_step = rank.step - 1  # after a restart, this process has finished none
-                self._step_before_call = rank.step - 1
-                if self._shared_draws is not None:
-                    self._shared_draws.note_step_begin(rank.step)
                 result = train_step(*arguments, **keywords)
                 if is_replica and self._steps_begun == taken:
                     # The subclass usually calls super().train_step(), but has skipped it this time, as for a bad batch.
@@ -458,8 +390,6 @@ class TrainLoopHooks:
                 self._last_finished_step = rank.step
         finally:
             self._in_step = False
-        if self._shared_draws is not None:
-            self._shared_draws.note_step_end(rank.step)
         self._step_follows = None
         self._has_drawn = False
         self._has_returned = True
@@ -656,15 +586,6 @@ class TrainLoopHooks:
         self._draws += 1
         if rank.context is None or threading.current_thread() is not self._thread:
             return next_batch()
-        if (draws := self._shared_draws) is None:
-            return self._draw_in_loop(next_batch)
-        draws.note_batch_begin()
-        batch = self._draw_in_loop(next_batch)
-        draws.note_batch_end(rank.step)
-        return batch
-
-    def _draw_in_loop(self, next_batch: Callable[[], Any]) -> Any:
-        rank = self._rank
         # A user's loop may draw its batch before it calls anything else. The recovery and the copy of the last step
         # must come first. Otherwise that batch would be from the old position, or the copy would count it as trained.
         self._prepare_next_step()

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import dis
-import itertools
 from collections.abc import Generator
-from types import CodeType
 
 from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.training.code_checks import LATE_COUNT, CodeChecks
@@ -56,24 +53,3 @@ class OwnCount:
         self._clock.move_to(self._clock.step + self._counted)
         yield
         self._finished = self._clock.step
-
-
-def sets_step_from_loop(code: CodeType) -> bool:
-    """Return whether a ``train`` has ``for n in ...: self.step = n``. Running it shows that only after a failure."""
-    instructions = list(dis.get_instructions(code)) if code.co_name == "train" else []
-
-    def variables(instruction: dis.Instruction) -> tuple[object, ...]:
-        names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
-        return names if "FAST" in instruction.opname else ()
-
-    pairs = list(itertools.pairwise(each for each in instructions if each.opname != "UNPACK_SEQUENCE"))
-    counters = {name for loop, first in pairs if loop.opname == "FOR_ITER" for name in variables(first)[:1]}
-    lines = {
-        store.positions.lineno
-        for owner, store in pairs
-        if (store.opname, store.argval) == ("STORE_ATTR", "step")
-        and variables(owner)[-1:] == code.co_varnames[:1]
-        and store.positions
-    }
-    on_lines = (each for each in instructions if each.positions and each.positions.lineno in lines)
-    return any(counters.intersection(variables(each)) for each in on_lines)

@@ -8,7 +8,7 @@ has a victim, so that its faults can hit that replica again and again, or all ot
 import random
 from dataclasses import replace
 
-from tests.simulators.histories.history import ALL, Fault, FaultHistory, Timing
+from tests.simulators.histories.history import ALL, Fault, FaultHistory, Timing, freezing
 
 TRAINING = ("forward",) * 4 + ("quorum", "connect", "sum", "confirm", "vote", "OuterStep", "store", "CopyKept")
 SAVING = ("SaveStarted", "disk", "disk", "disk", "CheckpointSaved")
@@ -64,6 +64,8 @@ def draw(seed):
         _choose_end(rng, options)
     if rng.random() < 0.2:
         options["torchtitan.config"] = "plain_job"
+    elif rng.random() < 0.25:
+        options |= freezing(rng.randint(1, max(fault.step for fault in faults)))
     return FaultHistory(
         options=options, faults=faults, timing=timing, is_local=is_local, is_full=seed % 3 == 0, seed=seed
     )

@@ -12,6 +12,12 @@ OPTIONS = {"monarch.num_replicas": 3, "training.steps": 60, "checkpoint.enable":
 ALL = "all"
 
 
+def freezing(step):
+    """Return the options of a run that freezes a parameter after a step."""
+    callback = {"monarch.callbacks": ["tests.simulators.histories.tally.Freeze"]}
+    return callback | {"torchtitan.config": "freezing_job", "monarch.callback_options.Freeze.step": step}
+
+
 class _Brief:
     """Shows only the fields that differ from their defaults."""
 

@@ -53,6 +53,8 @@ class Oracle:
         self._commits = {}
         """An outer step -> the first member's weights."""
         self._rates = {}
+        self._frozen = defaultdict(list)
+        """Replica -> the value of its frozen parameter after each outer step since it has last taken a state."""
         self._plans = set()
         """The numbers of replicas that the run has been started with, or scaled to."""
         self._saved = 0, 0
@@ -78,6 +80,9 @@ class Oracle:
             return number  # it has to fail before its next outer step
         self._check_origin(reading)
         self._check_optimizer(reading)
+        freezes_at = self._config.monarch.callback_options.get("Freeze", {}).get("step", math.inf)
+        if reading.step > freezes_at and reading.frozen is None:
+            self._broken("frozen parameter trains", f"replica {reading.replica} at step {reading.step}")
         self._passes_of[reading.replica][number] = True
         if self._fragments > 1:
             uncommitted = numpy.flatnonzero(reading.uncommitted)
@@ -113,7 +118,20 @@ class Oracle:
         if not (reading.has_inner_state or self.is_damaged) and reading.global_[:, 1:].any():
             self._broken("inner optimizer lost", f"replica {reading.replica} at step {reading.step}")
 
+    def note_contribution(self, reading):
+        """your_code.md: the next outer step averages a frozen parameter, and from then on it stays as it is."""
+        if reading.frozen is None:
+            return
+        values = self._frozen[reading.replica]
+        values.append(reading.frozen)
+        section = self._config.fault_tolerance
+        # With a delay, the outer step that was under way does not count. Nor does one before a skip to the freeze.
+        is_late = bool(section.fragment_sync_delay or section.fragment_update_alpha)
+        if len(set(values[self._fragments - 1 + is_late :])) > 1:
+            self._broken("frozen parameter moves", f"replica {reading.replica} at step {reading.step}: {values}")
+
     def note_healing(self, replica):
+        self._frozen.pop(replica, None)
         self._last_pass.pop(replica, None)
 
     def note_damage(self, replica):
@@ -172,6 +190,7 @@ class Oracle:
         self._config = config
         self.note_scale(config.monarch.num_replicas)
         self._last_pass.clear()
+        self._frozen.clear()
         self._check_age(checkpoint, "a start")
 
     def note_end(self, finished, folder, lengths):

@@ -278,6 +278,8 @@ class _Run(Watcher):
                 self._last_step_at = self._scheduler.now
             case OuterStep(committed=True):
                 self._oracle.note_commit(read(replica.trainer), self._newest_at_quorum_of(replica))
+                if message.contributed:
+                    self._oracle.note_contribution(read(replica.trainer))
                 self._outer_steps[replica] = message.outer_step
                 self._note_progress(replica, message.step, has_trained=message.contributed)
             case OuterStep() if self._is_needless_timeout(message.error or ""):

@@ -43,6 +43,8 @@ class Reading:
     counted: list[int]
     """Shard -> the batches that the run claims to have in the global weights, or to have skipped."""
     skipped: int
+    frozen: float | None
+    """The global value of the parameter ``layer``, if the model has one and it is frozen."""
 
     @property
     def uncommitted(self):
@@ -60,9 +62,11 @@ def read(trainer):
     optimizer = rank.optimizers.optimizers[0]
     parameters = _of_tally(rank.model_parts[0].named_parameters())
     own = global_ = _rows(parameters)
+    named = dict(rank.model_parts[0].named_parameters())
+    is_frozen = "layer" in named and not named["layer"].requires_grad
     if sync.window:
-        pairs = (pair for each in sync.fragments for pair in zip(each.names, each.state.globals, strict=True))
-        global_ = _rows(_of_tally(pairs))
+        named = dict(pair for each in sync.fragments for pair in zip(each.names, each.state.globals, strict=True))
+        global_ = _rows(_of_tally(named.items()))
     return Reading(
         replica=context.replica,
         process=(context.start, context.replica, context.attempt),
@@ -83,6 +87,7 @@ def read(trainer):
         is_interrupted=rank.clock.interrupted,
         counted=rank.loop.data.committed_batches or [rank.step],
         skipped=rank.loop.data.skipped_batches,
+        frozen=named["layer"].item() if is_frozen else None,
     )
 
 

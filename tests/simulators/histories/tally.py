@@ -44,6 +44,32 @@ class Tally(Unsharded):
         return (self.first[number] + self.second[number]) * _LOGITS.view(*tokens.shape, 2)
 
 
+class TallyWithLayer(Tally):
+    """Has a further parameter, which each pass moves until ``Freeze`` freezes it."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(Tally.Config):
+        pass
+
+    def __init__(self, config):
+        super().__init__(config)
+        self.layer = torch.nn.Parameter(torch.empty(1))
+
+    def forward(self, tokens, **_):
+        return super().forward(tokens) + (self.layer - self.layer.detach()) * _LOGITS.view(*tokens.shape, 2)
+
+
+class Freeze(Callback):
+    """Keeps no state, so only the run can tell a restarted replica of it."""
+
+    def __init__(self, step):
+        self.step = step
+
+    def on_step(self):
+        if self.trainer.step == self.step:
+            self.trainer.model_parts[0].layer.requires_grad_(False)
+
+
 class Batches(BaseDataLoader):
     """The batches of a shard. The two tokens of each are the shard and the batch's number."""
 
@@ -119,8 +145,12 @@ def plain_job():
     return Plain.Config(**{each.name: getattr(config, each.name) for each in fields(Plain.Config)})
 
 
-def job():
-    config = own_models.with_model(Tally.Config())
+def freezing_job():
+    return job(TallyWithLayer)
+
+
+def job(model=Tally):
+    config = own_models.with_model(model.Config())
     config.loss = CrossEntropyLoss.Config()
     config.dataloader = Batches.Config()
     if config.validator is not None:

@@ -173,7 +173,7 @@ def while_loop(config):
 
         def train(self):
             batches = getattr(self, GENERATOR)(self.dataloader)
-            while titan.finished_steps(self) < self.config.training.steps:
+            while self.should_continue_training():
                 titan.count_step(self)
                 note(self.train_step(batches, "while_loop"))
 
@@ -188,7 +188,7 @@ def loop_over_the_dataloader(config):
                 titan.count_step(self)
                 self.train_step(_stock_generator(self, [data]))
                 note("loop_over_the_dataloader")
-                if titan.finished_steps(self) == self.config.training.steps:
+                if not self.should_continue_training():
                     break
             core(self).checkpointer.save(titan.finished_steps(self), last_step=True)
 

@@ -214,11 +214,6 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
             "got true.",
         ),
         (
-            "validator.enable=true validator.freq=30 fault_tolerance.sync_steps=20 monarch.shard_validation=true",
-            "validator.freq must be a multiple of fault_tolerance.sync_steps (20) with monarch.shard_validation, got "
-            "30.",
-        ),
-        (
             "monarch.recovery.policy=pathlib.Path",
             "monarch.recovery.policy must name a class derived from monarch_titan.RecoveryPolicy, got 'pathlib.Path': "
             "TypeError: it is not derived from monarch_titan.RecoveryPolicy",

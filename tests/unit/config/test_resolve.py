@@ -23,7 +23,6 @@ from monarch_titan.config.origins import (
     NESTEROV,
     RANKS,
     SYNC_STEPS,
-    VALIDATION,
     values_of,
 )
 from monarch_titan.config.resolve import resolve
@@ -44,7 +43,6 @@ BACKOFF = f"{RECOVERY}.backoff_seconds"
 HANG = f"{RECOVERY}.hang_timeout_seconds"
 FRAGMENTS = "fault_tolerance.num_fragments"
 SHARDS = "parallelism.data_parallel_shard_degree"
-VALIDATES = {"validator.enable": True, "monarch.shard_validation": True}
 PLAIN = {"torchtitan.module": "llama3", "torchtitan.config": "llama3_debugmodel"}
 
 # The options of the file, those that are set later, an option that follows them, and its value.
@@ -66,7 +64,6 @@ TABLE = [
     ({}, {MOMENTUM: 0.0}, NESTEROV, False),
     ({}, {MOMENTUM: 0.9}, "fault_tolerance.outer_optimizer.ramp_momentum", False),
     ({FRAGMENTS: 3}, {FRAGMENTS: 2}, SYNC_STEPS, 20),
-    (VALIDATES, {SYNC_STEPS: 15}, VALIDATION, 15),
 ]
 
 

@@ -72,12 +72,11 @@ def test_frozen_parameters_are_neither_sent_nor_decayed():
     assert frozen == [1.0] and trained[0] < 1
 
 
-@pytest.mark.parametrize("change", [lambda weight: weight.requires_grad_(True), lambda weight: weight.mul_(2)])
-def test_frozen_parameter_that_changes_needs_the_option(change):
+def test_frozen_parameter_that_changes_needs_the_option():
     refusing, syncing = with_frozen_layer(), with_frozen_layer(sync_frozen_parameters=True)
     for replica in (refusing, syncing):
         train(replica, 1.0, 100)
-        change(replica.model[0].weight)
+        replica.model[0].weight.mul_(2)
     assert syncing.join().bytes == 4 * (302 + 1) + TAIL
     with pytest.raises(ConfigError, match="sync_frozen_parameters must be true if frozen parameters change"):
         refusing.join()

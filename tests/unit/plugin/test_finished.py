@@ -5,9 +5,8 @@ import shutil
 import pytest
 
 import monarch_titan as mt
-from monarch_titan.cli.main import main
 from monarch_titan.control.events import Event, RunFinished, to_json
-from monarch_titan.errors import CallbackFailed, ConfigError
+from monarch_titan.errors import CallbackFailed, ConfigError, RunFailed
 from monarch_titan.plugin.finished import AlreadyFinished
 from tests.support.threads.run import CHECKPOINTS, CONFIG, WITHOUT_PEERS
 
@@ -80,14 +79,16 @@ def test_ranks_start_after_a_start_that_did_not_succeed(run):
     assert run.replicas
 
 
-def test_on_end_that_never_succeeded_is_in_the_verdict_and_runs_in_the_next_start(run, monkeypatch, capsys):
-    options = f"monarch.callbacks=['{__name__}.Upload']", "monarch.recovery.max_failures=4"
+def test_on_end_that_never_succeeds_fails_the_run_and_the_same_command_repeats_only_the_end(run, monkeypatch):
+    options = f"monarch.callbacks=['{__name__}.Upload']", "monarch.recovery.max_failures=4", WITH_MODEL
     monkeypatch.setattr(Upload, "has_bug", True)
-    finish(run, *options, survives=CallbackFailed)
-    assert main(["report", str(run.folder)]) == 0
-    assert "succeeded after 1.0 s: on_end has not finished in replica 0" in capsys.readouterr().out
+    with pytest.raises(RunFailed, match="on_end has not finished in replica 0; step 8 is saved, so the same command"):
+        finish(run, *options, survives=CallbackFailed)
+    assert list(run.folder.glob("replica_*/model/step-8"))
+    batches = len(run.inputs)
     monkeypatch.setattr(Upload, "has_bug", False)
     finish(run, *options)
+    assert len(run.inputs) == batches
     with pytest.raises(AlreadyFinished):
         finish(run, *options)
 

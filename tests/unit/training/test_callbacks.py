@@ -1,7 +1,6 @@
 """The order of a callback's hooks, and what the run says about a callback's mistakes. Replicas are threads."""
 
 import sys
-import time
 
 import pytest
 import torch
@@ -12,8 +11,10 @@ from monarch_titan.errors import CallbackFailed, ConfigError, RunFailed
 from monarch_titan.quorum.replica_comparison import StateDamaged
 from monarch_titan.replica.rank_runner import cause_of
 from monarch_titan.training.callbacks import call, unknown_hooks
+from monarch_titan.training.recovery.loaded_state import loading_again
 from monarch_titan.training.trainer import rank_of
 from tests.support.threads.actions import kill, kill_for, scale_second_moments, scale_weights, wait_until
+from tests.support.threads.reference import Reference
 from tests.support.threads.run import CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
 
 pytestmark = pytest.mark.slow
@@ -71,22 +72,9 @@ class OnlyIfEmpty(Counting):
             self.create()
 
 
-class Adding(InSetup):
-    """Changes its state at each start, but loses nothing."""
-
-    starts = 0
-    steps = ()
-
+class Halving(InSetup):
     def on_begin(self):
-        self.count = self.count.double()
-        self.starts += 1
-        self.steps += (self.trainer.step,)
-
-    def state_dict(self):
-        return {"count": self.count, "starts": self.starts, "steps": self.steps, "now": time.perf_counter_ns()}
-
-    def load_state_dict(self, state):
-        self.count, self.starts, self.steps, _ = state.values()
+        self.count = self.count * 0.5
 
 
 class AppliesLater(Counting):
@@ -144,26 +132,6 @@ class RegisteringAndClearing(Registering):
         self.state["count"].zero_()
 
 
-class MovesAndErases(InBegin):
-    """Its double precision stands for the GPU."""
-
-    def on_setup(self):
-        self.moved = torch.arange(4.0)
-
-    def on_begin(self):
-        super().on_begin()
-        self.moved = self.moved.double()
-
-    def on_end(self):
-        assert self.moved.dtype == torch.float64
-
-    def state_dict(self):
-        return {"count": self.count, "moved": self.moved.float()}
-
-    def load_state_dict(self, state):
-        self.count, self.moved = state.values()
-
-
 def last_counts(run):
     return {event.replica: event.values["count"] for event in run.events(Metrics)}
 
@@ -171,8 +139,8 @@ def last_counts(run):
 @pytest.mark.parametrize(
     "callback",
     [
-        *(InSetup, Copying, OnlyIfEmpty, Adding, AppliesLater, Registering, RegisteringLate),
-        *(InBegin, InBoth, InPlace, Zero, CopiesInto, CopiesIfThere, RegisteringAndClearing, MovesAndErases),
+        *(InSetup, Copying, OnlyIfEmpty, Halving, AppliesLater, Registering, RegisteringLate),
+        *(InBegin, InBoth, InPlace, Zero, CopiesInto, CopiesIfThere, RegisteringAndClearing),
     ],
 )
 @pytest.mark.last_case_in_ci
@@ -215,34 +183,23 @@ class UsedUp(Callback):
         self.left, self.todo, self.hits = state.values()
 
 
-class Extends(Callback):
-    def on_setup(self):
-        self.steps = []
-
-    def on_begin(self):
-        self.count = torch.zeros(2)
-
-    def on_step(self):
-        self.steps.append(self.trainer.step)
-
-    def state_dict(self):
-        return {"steps": self.steps, "count": self.count}
-
-    def load_state_dict(self, state):
-        self.steps.extend(state["steps"])
-        self.count.copy_(state["count"])
+def test_state_is_as_it_was_saved_after_on_begin(run, monkeypatch):
+    run.train(CHECKPOINTS, chosen(UsedUp), "training.steps=4")
+    monkeypatch.setattr(UsedUp, "on_step", lambda self: None)
+    run.train(CHECKPOINTS, chosen(UsedUp))
+    assert only_callback(run).state_dict() == {"left": 0, "todo": [], "hits": [0] * 150 + [4] + [0] * 49}
 
 
-@pytest.mark.parametrize(
-    ("callback", "state"),
-    [(UsedUp, {"left": 0, "todo": [], "hits": [0] * 150 + [4] + [0] * 49}), (Extends, {"steps": [1, 2, 3, 4]})],
-)
-@pytest.mark.last_case_in_ci
-def test_state_is_as_it_was_saved_after_on_begin(run, monkeypatch, callback, state):
-    run.train(CHECKPOINTS, chosen(callback), "training.steps=4")
-    monkeypatch.setattr(callback, "on_step", lambda self: None)
-    run.train(CHECKPOINTS, chosen(callback))
-    assert {key: only_callback(run).state_dict()[key] for key in state} == state
+def test_tensor_stays_on_the_device_to_which_on_begin_has_moved_it():
+    callback = Callback()
+    callback.load_state_dict = vars(callback).update
+    with loading_again(
+        callback, lambda: {"one": torch.ones(2), "many": {"a": [torch.ones(3)]}, "other": torch.ones(1)}
+    ):
+        callback.one = torch.zeros(1, device="meta")
+        callback.many = {"a": [torch.zeros(1, device="meta")]}
+    tensors = callback.one, callback.many["a"][0], callback.other
+    assert [(each.device.type, len(each)) for each in tensors] == [("meta", 2), ("meta", 3), ("cpu", 1)]
 
 
 class Numbers(Callback):
@@ -271,6 +228,15 @@ def test_restarted_replica_sees_each_number_once(run, step, action, options):
     run.train(chosen(Numbers), "training.steps=12", *options)
     expected = [each for outer in (1, 2, 3) for each in (*range(4 * outer - 3, 4 * outer + 1), f"outer {outer}")]
     assert [only_callback(run, replica).seen for replica in (0, 1)] == [expected] * 2
+
+
+def test_replica_without_fault_tolerance_calls_on_outer_step_and_trains_as_without_it(run):
+    run.before(step=5, replica=0, do=kill)
+    run.before(step=6, replica=0, do=run.stop)
+    for _ in range(2):
+        run.train(CHECKPOINTS, COPIES, *WITHOUT_PEERS, chosen(Numbers), "training.steps=10")
+    assert only_callback(run).seen == [1, 2, 3, 4, "outer 1", 5, 6, 7, 8, "outer 2", 9, 10, "outer 3"]
+    run.assert_weights(Reference(1).synchronous_steps(10))
 
 
 class ReadsActivations(Numbers):

@@ -27,7 +27,7 @@ PROJECTS = {
 REFUSED = {
     "rank_from_torch_distributed": "ByWorld gives several replicas the same batches",
     "prefetching_generator": "reads ahead of the batch that it hands out",
-    "loop_over_a_range": "Ranging.train sets self.step from the variable of its loop",
+    "loop_over_a_range": "Ranging.train must loop while self.should_continue_training()",
     "own_checkpoint_writer": "Writing.dcp_save is not used",
     "loop_without_train_step": "Inline.train must take each step with self.train_step()",
 }

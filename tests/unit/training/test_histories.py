@@ -22,8 +22,9 @@ from monarch_titan.rank.data_position import ShardBatches, ShardReader
 from monarch_titan.rank.missed_steps import MissedSteps
 from monarch_titan.rank.process_groups import QuorumPeers, member_numbers
 from monarch_titan.runtime.timeouts import QUEUE_SECONDS
+from monarch_titan.training.recovery.freezing import Freezing
 from monarch_titan.training.user_loop.batch_checks import UsersBatches
-from tests.simulators.histories.history import ALL, Fault, FaultHistory, Plant, Timing
+from tests.simulators.histories.history import ALL, Fault, FaultHistory, Plant, Timing, freezing
 from tests.simulators.histories.play import play
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank", "one_core")]
@@ -76,6 +77,9 @@ FOUND = {
     ),
     "kill in the save of a stop": FaultHistory(
         options={"training.steps": 44}, faults=[Fault("stop", 23), Fault("kill", 23, "disk", of=1)]
+    ),
+    "kill and stop after a freeze": FaultHistory(
+        options=SHORT | NO_COPIES | freezing(3), faults=[Fault("kill", 6, of=1), Fault("stop", 9)]
     ),
     "delay of a single fragment": FaultHistory(options=PAIR | DELAY),
     "data ends within a delay": FaultHistory(
@@ -298,6 +302,14 @@ def keep_local_weights_of_the_peer(monkeypatch):
     monkeypatch.setattr("monarch_titan.diloco.diloco.DiLoCo._stand_ins", lambda _: {})
 
 
+def forget_what_is_frozen(monkeypatch):
+    monkeypatch.setattr(Freezing, "parts", lambda _: [])
+
+
+def give_frozen_parameters_momentum(monkeypatch):
+    monkeypatch.setattr(Fragment, "frozen", lambda _: set())
+
+
 def apply_each_delay(monkeypatch):
     monkeypatch.setattr(FaultTolerance, "applied_delay", property(lambda section: section.fragment_sync_delay))
 
@@ -338,6 +350,8 @@ def know_only_the_last_dead_attempt(monkeypatch):
     ("mistake", "history", "kind"),
     [
         (keep_local_weights_of_the_peer, short(Fault("kill", 5, of=1), options=NO_COPIES | FRAGMENTS), "trains from"),
+        (forget_what_is_frozen, FOUND["kill and stop after a freeze"], "frozen parameter trains"),
+        (give_frozen_parameters_momentum, FOUND["kill and stop after a freeze"], "frozen parameter moves"),
         (apply_each_delay, FOUND["delay of a single fragment"], "lost"),
         (never_go_back_in_the_data, FOUND["stop during a delayed exchange"], "lost"),
         (stay_at_the_start_of_the_shard, short(Fault("kill", 5, of=1), start=9.0), "trained twice"),

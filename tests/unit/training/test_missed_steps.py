@@ -1,16 +1,18 @@
 """A run that succeeds has trained its planned batches, and its rate has followed them. Replicas are threads."""
 
+import itertools
+
 import pytest
 
 from monarch_titan import Callback
 from monarch_titan.checkpoints.folder.run_record import RunRecord
 from monarch_titan.checkpoints.folder.step_files import read_options
-from monarch_titan.control.events import CheckpointSaved, ReplicaFailed, ReplicaFinished
-from monarch_titan.errors import ConfigError, RunFailed
+from monarch_titan.control.events import CheckpointSaved, ReplicaFinished
+from monarch_titan.errors import RunFailed
 from monarch_titan.plugin.finished import AlreadyFinished
 from monarch_titan.training.trainer import MonarchTrainer, rank_of
 from tests.support.threads.actions import kill, kill_for, scale_weights
-from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS
+from tests.support.threads.run import ALONE, CHECKPOINTS, SYNCHRONOUS
 from tests.support.titan import GENERATOR, core, count_step, finished_steps
 
 pytestmark = pytest.mark.slow
@@ -101,52 +103,33 @@ def test_callback_without_on_step_keeps_the_last_step_and_logs_each_number_once(
     assert callback.steps == [*range(1, STEPS + 1)] and batches(run) >= 2 * STEPS
 
 
-LONG_FAULT = 2, kill_for(3)
-RANGES = {
-    "all steps": lambda trainer: range(STEPS),
-    "steps that are left": lambda trainer: range(finished_steps(trainer), trainer.config.training.steps),
-}
-
-
-def train_over(run, monkeypatch, numbers, *options, fault=LONG_FAULT):
-    class OverRange(MonarchTrainer):
+def loop_over(numbers):
+    class Loop(MonarchTrainer):
         def train(self):
-            if checkpointer := getattr(core(self), "checkpointer", None):
-                checkpointer.load()
+            core(self).checkpointer.load()
             batches = getattr(self, GENERATOR)(self.dataloader)
-            last = self.config.training.steps
             for _ in numbers(self):
                 count_step(self)
                 self.train_step(batches)
-                if checkpointer:
-                    checkpointer.save(step := finished_steps(self), last_step=step == last)
+                core(self).checkpointer.save(step := finished_steps(self), last_step=step == STEPS)
 
-    monkeypatch.setattr(MonarchTrainer.Config, "_owner", OverRange)
-    if fault is not None:
-        run.before(step=fault[0], replica=1, do=fault[1])
-    run.train(*JOB, *options, survives=(RuntimeError, ConfigError))
+    return Loop
 
 
-@pytest.mark.parametrize("options", [(), (COPIES,), (SYNCHRONOUS, COPIES)], ids=str)
-@pytest.mark.parametrize("name", RANGES)
-@pytest.mark.parametrize("fault", [LONG_FAULT, (7, kill_for(1))], ids=["long", "short"])
-@pytest.mark.last_case_in_ci
-def test_loop_over_a_range_trains_all_batches(run, monkeypatch, fault, name, options):
-    train_over(run, monkeypatch, RANGES[name], *options, fault=fault)
-    assert batches(run) >= 2 * (STEPS - 1) and saved_steps(run)[-1] == last_step(run) > STEPS
-    assert STEPS not in saved_steps(run)
-    assert len(run.inputs) <= 2 * (STEPS + 4) and len(run.events(ReplicaFailed)) <= 5
-    assert all("OverRange.train has returned" in cause for cause in run.events(ReplicaFailed, "cause")[1:])
+def test_loop_that_asks_but_has_its_own_end_fails_until_that_is_removed(run, monkeypatch):
+    def steps(trainer):
+        return iter(trainer.should_continue_training, False)
 
+    def limited(trainer):
+        return itertools.takewhile(lambda _: finished_steps(trainer) < STEPS, steps(trainer))
 
-def test_loop_over_a_range_without_checkpoints_does_not_succeed_short_of_its_batches(run, monkeypatch):
-    with pytest.raises(RunFailed, match=r"OverRange.train has returned before step"):
-        train_over(run, monkeypatch, RANGES["all steps"], "checkpoint.enable=false")
-
-
-def test_loop_may_break_within_the_added_steps(run, monkeypatch):
-    train_over(run, monkeypatch, lambda trainer: iter(lambda: finished_steps(trainer) > STEPS, True))
-    assert last_step(run) == STEPS + 1 and len(run.events(ReplicaFailed)) == 1
+    monkeypatch.setattr(MonarchTrainer.Config, "_owner", loop_over(limited))
+    run.before(step=2, replica=1, do=kill_for(3))
+    with pytest.raises(RunFailed, match=r"Loop.train has returned before step .*have saved step"):
+        run.train(*JOB)
+    monkeypatch.setattr(MonarchTrainer.Config, "_owner", loop_over(steps))
+    run.train(*JOB)
+    assert batches(run) >= 2 * STEPS and STEPS not in saved_steps(run)
 
 
 def test_run_with_added_steps_is_finished_and_can_be_extended(run):

@@ -65,7 +65,7 @@ class DrawsFirst(MonarchTrainer):
 
     def train(self):
         batches = self.batch_generator(self.dataloader)
-        while self.step < (self.last or self.config.training.steps):
+        while self.should_continue_training() and self.step != self.last:
             self.count()
             self.train_step(iter([next(batches)]))
 
@@ -102,6 +102,27 @@ def test_loop_that_returns_early_ends_with_a_checkpoint_as_soon_as_its_peers_can
         expected.step = 5
         run.assert_weights(expected)
     assert warnings(run) == ""
+
+
+class NeverAsks(MonarchTrainer):
+    def train(self):
+        batches = self.batch_generator(self.dataloader)
+        for _ in range(self.config.training.steps):
+            count_step(self)
+            self.train_step(batches)
+
+
+@pytest.mark.parametrize("options", [(), (SYNCHRONOUS,), (ALONE, "monarch.max_replicas=2")], ids=str)
+def test_loop_that_never_asks_is_refused_if_the_run_can_have_several_replicas(run, subclass, options):
+    subclass(NeverAsks)
+    assert_refused(run, r"NeverAsks.train must loop while self.should_continue_training\(\)", *options)
+
+
+def test_loop_that_never_asks_trains_one_replica_through_a_kill(run, subclass):
+    subclass(NeverAsks)
+    run.before(step=6, replica=0, do=kill)
+    run.train(CHECKPOINTS, COPIES, *WITHOUT_PEERS)
+    run.assert_weights(Reference(1).synchronous_steps(8))
 
 
 def test_iterator_that_a_step_passes_on_is_the_one_that_is_trained(run, subclass):
@@ -486,7 +507,7 @@ class AfterWhile(Trainer):
     def train(self):
         self.checkpointer.load()
         batches = self.batch_generator(self.dataloader)
-        while self.step < self.config.training.steps:
+        while self.should_continue_training():
             count_step(self)
             self.train_step(batches)
             self.checkpointer.save(self.step, last_step=self.step == self.config.training.steps)
@@ -522,7 +543,7 @@ def test_loop_over_the_dataloader_trains_no_batch_twice_even_without_a_load(run,
             for batch in self.dataloader:
                 count_step(self)
                 self.train_step(self.batch_generator([batch]))
-                if self.step == self.config.training.steps:
+                if not self.should_continue_training():
                     break
 
     subclass(plain(Iterates))
