@@ -40,24 +40,24 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import itertools
 import time
-from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 import torch
 from torch.distributed import ReduceOp
 
 from monarch_titan.control.in_memory_checkpoint_rules import MEMORY_SHARE
-from monarch_titan.diloco.differing_edits import MembersEdits
 from monarch_titan.diloco.float_buffers import FloatBuffers
 from monarch_titan.diloco.fragments import Fragment, ParameterSurvey, split
 from monarch_titan.diloco.orthogonalize import Orthogonalizer
 from monarch_titan.diloco.outer_check import OuterStepCheck
 from monarch_titan.diloco.outer_optimizer import is_custom, outer_optimizer, ramped_momentum
-from monarch_titan.diloco.outer_state import FLOAT32_BYTES, RESIDUAL, OuterState, sizes_of
+from monarch_titan.diloco.outer_state import FLOAT32_BYTES, OuterState, sizes_of
 from monarch_titan.diloco.outer_state_placement import OuterStatePlacement
+from monarch_titan.diloco.stored_state import StoredState
+from monarch_titan.diloco.summed_edits import SummedEdits
+from monarch_titan.diloco.window import Window
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import FaultTolerance, Float8Comm
 from monarch_titan.quorum.all_reduce import QuorumAllReduce, has_error_feedback
@@ -70,9 +70,9 @@ from monarch_titan.quorum.outliers.meter import WeightDrift
 from monarch_titan.quorum.replica_comparison import HAS_CHANGED, SharedState, StateChanged, StateDamaged
 from monarch_titan.quorum.replica_sync import PeerSync, Request, StepTokens, SyncResult
 from monarch_titan.rank.data_position import CommittedBatches, ShardReader
-from monarch_titan.rank.global_request import MAX_STEPS_CUT, GlobalRequest
+from monarch_titan.rank.global_request import GlobalRequest
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
-from monarch_titan.rank.state_parts import StatePart, StateScope
+from monarch_titan.rank.state_parts import StatePart
 from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.rank.tensors import (
     digest,
@@ -89,9 +89,6 @@ from monarch_titan.snapshots.serialization import identity
 from monarch_titan.titan import installed
 from monarch_titan.titan.model.matrices import block_matrices
 
-SYNC = "sync"
-"""Name of the part with the outer state in a checkpoint."""
-
 FROZEN_CHANGED = f"{HAVE_CHANGED}; if your code changes them, set fault_tolerance.sync_frozen_parameters = true"
 
 
@@ -107,8 +104,7 @@ class _Pending:
     seconds: float
     """Time for which the attempt has blocked this rank so far."""
     wait_for_sum: Callable[[], None]
-    sent_edits: set[str]
-    """The parameters of ``fragment`` whose edits are in the sum."""
+    edits: SummedEdits
     is_exact: bool
     """Whether edits have turned FP8 off for this sum."""
 
@@ -121,7 +117,7 @@ class DiLoCo(PeerSync):
         frozen: the frozen parameters. They are not synchronised, unless ``sync_frozen_parameters`` is set.
         may_edit_weights: whether the job has a callback or a trainer of its own.
         compares_exactly: whether the members compare every bit of the outer state, and not only quick checksums.
-        saves_residuals: whether checkpoints have FP8's residuals. Without them, these start at zero as after healing.
+        saves_residuals: see ``StoredState``.
         writer: provides the host memory for the outer state.
         saving_bytes, cuda_graphs: see ``OuterStatePlacement``.
         awaits_state: see ``OuterState``.
@@ -154,9 +150,7 @@ class DiLoCo(PeerSync):
         self._config = config
         self._may_freeze = has_user_code
         self._compares_exactly = compares_exactly
-        self._saves_residuals = saves_residuals
         self._alpha = config.fragment_update_alpha
-        self._delay = config.applied_delay
         self.interval = self.window = config.interval
         # named_parameters() gives a tied parameter once; pipeline stages on one rank never share any.
         parameters: list[tuple[str, torch.Tensor]] = [
@@ -197,16 +191,8 @@ class DiLoCo(PeerSync):
                     group, matrices, config.outer_optimizer.orthogonal_gain
                 )
         self._buffers = FloatBuffers(model_parts)
-        self._steps = 0
-        """Position in the window."""
-        self._synced_fragments = 0
-        """Outer steps since the last inner step."""
-        self._cut = False
-        """Whether the last inner step ended the window early."""
-        self._retries = False
-        """Whether the last attempt did not commit."""
-        self._earliest_cut = 0
-        """The step of the furthest member, while this replica trains up to it."""
+        self._window = Window(clock, config)
+        self.stored = StoredState(self.fragments, self._buffers, self._window, saves_residuals=saves_residuals)
         self._pending: _Pending | None = None
 
     # Inner steps -----------------------------------------------------------------------------------------------------
@@ -219,12 +205,11 @@ class DiLoCo(PeerSync):
         yield from ()
 
     def count_steps(self, steps: int, *, trained: bool) -> None:
-        self._steps += steps
+        self._window.move_to(self._window.steps + steps, synced_fragments=0)
         # A replica that heals at the start of a delay trains in a shard that a peer still owns. Those batches come
         # again after the outer step, and count then.
         if trained and self._consumed.reads(self._batches.present.shard):
             self._batches.uncounted_steps += steps * self._step_share
-        self._synced_fragments = 0
         for fragment in self.fragments:
             fragment.steps += steps
             fragment.skipped += 0 if trained else steps
@@ -243,12 +228,7 @@ class DiLoCo(PeerSync):
         return self._clock.step - before
 
     def cut_window(self) -> None:
-        # A stop has reached us at step 103 and a peer at 106, and a user's trainer must pass every step. That attempt
-        # was refused. The order still stands, so without this test we would cut again at 104, and be refused again.
-        has_caught_up = self._clock.step >= self._earliest_cut
-        # A request has 21 bits for the steps that are cut. In a longer window, the cut comes once they fit.
-        fits_in_request = self.interval - self._steps <= MAX_STEPS_CUT
-        self._cut = has_caught_up and fits_in_request and not self.exchanging
+        self._window.cut(is_exchanging=self.exchanging)
 
     def start_from_parameters(self) -> None:
         for state in self._states:
@@ -263,34 +243,14 @@ class DiLoCo(PeerSync):
         self.edits.reset(edited)
 
     @property
-    def steps_to_quorum(self) -> int:
-        """Inner steps until this window's quorum."""
-        steps_left = self.interval - self._steps
-        # A single fragment has no outer step after the last window, so the steps of its delay would be lost.
-        is_last = len(self.fragments) == 1 and self._clock.step + steps_left >= self._clock.last_step
-        return steps_left if is_last else steps_left - self._delay
-
-    @property
     def quorum_step(self) -> int:
-        """The inner step after which this window's quorum comes."""
-        return min(self._clock.step + self.steps_to_quorum, self._clock.last_step)
+        return self._window.quorum_step
 
     @property
     def window_is_over(self) -> bool:
-        if self._pending is not None:
-            return False
         # A replica that has just healed in a quorum is one of its members. If it trained a window first, the others
         # would wait for it in their sum until that times out.
-        if self._in_quorum:
-            return True
-        if self._retries or self._cut:
-            return True
-        if self._clock.at_end:  # each fragment that was trained since its last outer step takes another
-            return self._synced_fragments < len(self.fragments)
-        # With a delay of 2, a save at step 18 of 20 leaves a window of two steps, whose quorum is due at once.
-        # Without an inner step since the last outer step, it would send an empty update.
-        has_new_steps = self._synced_fragments == 0
-        return self.steps_to_quorum <= 0 and has_new_steps
+        return self._pending is None and (self._in_quorum or self._window.is_over)
 
     @property
     def exchanging(self) -> bool:
@@ -301,18 +261,8 @@ class DiLoCo(PeerSync):
         return any(fragment.steps for fragment in self.fragments)
 
     @property
-    def _must_commit(self) -> bool:
-        """Whether a started outer step must be completed before the next inner step."""
-        return self._delay == 0 or self._steps >= self.interval or self._clock.at_end or self._cut
-
-    @property
     def steps_cut(self) -> int:
-        # With a delay, the buffer leaves at step 18, but we train on to 20. If we reported 2, a peer that a stop has
-        # cut at 15 would skip only to 18. And at our last step, a user's trainer would be told for ever to train up to
-        # its peers.
-        if self._clock.at_end or not self._must_commit:
-            return 0
-        return min(max(0, self.interval - self._steps), MAX_STEPS_CUT)
+        return self._window.steps_cut
 
     # The outer step --------------------------------------------------------------------------------------------------
 
@@ -338,7 +288,7 @@ class DiLoCo(PeerSync):
         # The gradients may go to host memory to make room for the buffer. If they came back after each attempt, the
         # GPU would hold them and the buffer of a failed attempt together. So they stay there until the last attempt.
         with contextlib.ExitStack() as until_the_end:
-            while self.window_is_over or (self._pending is not None and self._must_commit):
+            while self.window_is_over or (self._pending is not None and self._window.must_commit):
                 wait_for_stream()  # a kernel of the step that hangs would otherwise pass for a wait for peers
                 with self._manager.waiting():
                     if self._pending is None:
@@ -347,7 +297,7 @@ class DiLoCo(PeerSync):
                         self._placement.reconsider(self._states, self._parameters)
                         until_the_end.enter_context(self._placement.room_for_exchange(self._parameters))
                         self._pending = self._send(request())
-                    if self._must_commit:  # otherwise training continues during the exchange
+                    if self._window.must_commit:  # otherwise training continues during the exchange
                         yield self._commit(self._pending)
 
     def _check_parameters(self) -> None:
@@ -373,22 +323,19 @@ class DiLoCo(PeerSync):
             self._give_up_window()
             # In the second case, they are the last batches of finite data. The steps of this delay would read them
             # again without a weight, and so would those of every later window. They would never be committed.
-            if not self._must_commit:
-                self.skip_to(min(self._planned_end()[0], self._clock.last_step))
+            if not self._window.must_commit:
+                self.skip_to(min(self._window.planned_end, self._clock.last_step))
         # Choose the fragment after the quorum, because healing changes the outer step.
         fragment = self.fragments[self._manager.current_step() % len(self.fragments)]
         attempt = self._begin_attempt(request, contributes=fragment.share > 0, trained=self._batches.uncounted_steps)
-        has_edits = self.edits.share()
-        edited = self.edits.names().intersection(fragment.names)
-        members_edits = None
-        if self.edits.are_possible:
-            members_edits = MembersEdits(self._manager, fragment, edited, len(self._consumed.counts), self._device)
+        replicas = len(self._consumed.counts)
+        edits = SummedEdits(self.edits, self._manager, fragment, replicas, self._device, may_freeze=self._may_freeze)
         # FP8 would round an edit: a pruned weight would keep a few percent.
-        is_exact = members_edits is not None and members_edits.exist and self._exchange.quantizes(fragment.state.numel)
+        is_exact = edits.exist and self._exchange.quantizes(fragment.state.numel)
         buffer = SumBuffer(
             self._manager, QuorumAllReduce(self._manager, None) if is_exact else self._exchange, self._device
         )
-        attempt.use(buffer, fragment.state.numel, self._terms(fragment, edited, has_edits=has_edits))
+        attempt.use(buffer, fragment.state.numel, self._terms(fragment) | edits.terms())
         surveys = [
             each.write_pseudo_gradient(buffer.values) if each is fragment else each.survey() for each in self.fragments
         ]
@@ -401,22 +348,22 @@ class DiLoCo(PeerSync):
         # The guard has measured the update by now. Afterwards, a damaged one would have the spectrum of any other.
         if (orthogonalizer := self._orthogonalizers.get(fragment)) is not None:
             limit = orthogonalizer.apply(fragment.state.views(buffer.values), limit)
-            fragment.rewrite(buffer.values, edited | fragment.frozen())
-        if members_edits is not None and members_edits.exist:
-            limit *= members_edits.choose_segments(buffer.values, self.edits.shifts())
+            fragment.rewrite(buffer.values, edits.sent | fragment.frozen())
+        limit *= edits.prepare(buffer.values)
         if not is_exact:
             fragment.cancel_frozen_residual(buffer.values)
         store_residual = None if (feedback := fragment.state.feedback) is None else feedback.store
         exchange = functools.partial(buffer.sum, None if is_exact else fragment.state.residual, limit, store_residual)
-        self.edits.note_sent(edited)
         return _Pending(
             fragment=fragment,
             attempt=attempt,
             share=fragment.share,
             norm=norm,
             seconds=time.monotonic() - begin,
-            wait_for_sum=exchange if self._must_commit else tasks.start(on_side_stream(exchange), "outer step").result,
-            sent_edits=edited,
+            wait_for_sum=exchange
+            if self._window.must_commit
+            else tasks.start(on_side_stream(exchange), "outer step").result,
+            edits=edits,
             is_exact=is_exact,
         )
 
@@ -434,7 +381,7 @@ class DiLoCo(PeerSync):
         # A checkpoint within the window has the weights of such batches, but not their position.
         return self._batches.is_ahead or has_weight
 
-    def _terms(self, fragment: Fragment, edited: Collection[str], *, has_edits: bool) -> dict[str, torch.Tensor]:
+    def _terms(self, fragment: Fragment) -> dict[str, torch.Tensor]:
         sizes = {"weight": 1, "share": 1, "float buffers": self._buffers.size}
         terms = {name: torch.zeros(size, dtype=torch.float32, device=self._device) for name, size in sizes.items()}
         # If all our labels were masked, the weight is 0 and the share is not. That share would lower FP8's smallest
@@ -444,13 +391,6 @@ class DiLoCo(PeerSync):
             terms["share"].fill_(fragment.share)
             self._buffers.write(terms["float buffers"])
             terms["float buffers"] *= weight
-        if self.edits.are_possible:
-            flags = [has_edits, *(bool(weight) and name in edited for name in fragment.names)]
-            terms["edits"] = torch.tensor(flags, dtype=torch.float32, device=self._device)
-        if self._may_freeze:
-            frozen = fragment.frozen()
-            flags = [name in frozen for name in fragment.names]
-            terms["frozen"] = torch.tensor([False, *flags], dtype=torch.float32, device=self._device)
         return terms
 
     def _drift(self, surveys: Sequence[ParameterSurvey] = ()) -> WeightDrift:
@@ -462,14 +402,10 @@ class DiLoCo(PeerSync):
         has_gaps = any(fragment.skipped for fragment in self.fragments)
         return WeightDrift(distance, steps, has_gaps=has_gaps, is_edited=bool(self.edits.names()))
 
-    def _planned_end(self) -> tuple[int, float | None]:
-        """Return the last step of this window and the momentum of its outer step, if that has a ramp.
-
-        A stop cuts the window at a different step in each replica, but its planned end is the same in all.
-        """
-        last = self._clock.step - self._steps + self.interval
-        in_schedule = last - self._clock.added_steps - self._clock.schedule_start
-        return last, ramped_momentum(self._config, in_schedule, self._clock.schedule_steps)
+    def _momentum(self) -> float | None:
+        """Return the momentum of this window's outer step, if that has a ramp."""
+        in_schedule = self._window.planned_end - self._clock.added_steps - self._clock.schedule_start
+        return ramped_momentum(self._config, in_schedule, self._clock.schedule_steps)
 
     def _shared_state(self, fragment: Fragment, surveys: Sequence[ParameterSurvey]) -> SharedState:
         """Return the state that the members compare in the outer step of ``fragment``.
@@ -477,7 +413,7 @@ class DiLoCo(PeerSync):
         The checksum covers all fragments. Otherwise a corrupted fragment could reach a checkpoint or a healing peer
         before its own outer step.
         """
-        step, momentum = self._planned_end()
+        momentum = self._momentum()
         checksums = [each.checksums(survey.signature) for each, survey in zip(self._states, surveys, strict=True)]
         settings = momentum, self._alpha, fragment.state.settings(without=() if momentum is None else ("momentum",))
         changed = checksums != [each.committed for each in self._states]
@@ -486,52 +422,42 @@ class DiLoCo(PeerSync):
             # Float buffers may differ after a resume within a window, and the sum is about to average them.
             tensors = (tensor for each in self._states for tensor in (*each.globals, *each.optimizer_tensors()))
             checksum += int(digest(on_device(tensors, self._device)), 16)
-        return SharedState(step=step, settings=settings, checksum=checksum, changed=changed)
+        return SharedState(step=self._window.planned_end, settings=settings, checksum=checksum, changed=changed)
 
     def _commit(self, pending: _Pending) -> SyncResult:
         """Wait for the exchange and vote. If it commits, update the global parameters and start from them."""
         begin = time.monotonic()
         pending.wait_for_sum()
         self._pending = None
-        has_edits, edited = self._edits_in(pending)
+        edits = pending.edits
+        if self._manager.exchanged():
+            edits.read(pending.attempt.buffer)
         # A stop has reached us at step 103, and a peer has pruned at 105. Our weights would dilute that edit.
-        pending.attempt.same_step |= has_edits
+        pending.attempt.same_step |= edits.in_any_fragment
         result = self._decide(pending.attempt, min(fragment.steps for fragment in self.fragments))
         if result.outcome is AttemptOutcome.COMMITTED:
             with self.edits.watching(False):
-                self._apply(pending, result.agreed, edited)
+                self._apply(pending, result.agreed)
         elif result.outcome is AttemptOutcome.DROPPED:
             self._drop_window()
         else:
-            self.edits.reset(self.edits.names() | pending.sent_edits)
+            self.edits.reset(self.edits.names() | edits.sent)
         # The sum was refused because we have cut the window at step 103 and a peer at 106, and a user's trainer may not
         # skip steps. A retry at once would be refused for ever, so we first train up to 106. A replica that has
         # discarded its state does retry at once: it heals in that quorum, and so gets the peer's step.
-        steps_to_train = pending.attempt.steps_to_train
-        if steps_to_train and self._manager.discarded:
-            steps_to_train = 0
-        self._earliest_cut = self._clock.step + steps_to_train if steps_to_train else 0
-        self._retries = result.outcome is AttemptOutcome.RETRY and not steps_to_train
-        if result.outcome is not AttemptOutcome.RETRY:
-            self._steps = 0
-        if not self._retries:
-            self._cut = False
+        self._window.note_attempt(result.outcome, 0 if self._manager.discarded else pending.attempt.steps_to_train)
+        if not self._window.retries:
             pending.attempt.buffer.free()
             self._placement.after_exchange(FLOAT32_BYTES * pending.fragment.state.numel)
         seconds = pending.seconds + time.monotonic() - begin
+        has_edits = edits.in_any_fragment
         return replace(result, weight=pending.share, update_norm=pending.norm, seconds=seconds, has_edits=has_edits)
 
-    def _edits_in(self, pending: _Pending) -> tuple[bool, set[str]]:
-        """Return whether any member of a sum has an edit, and the parameters that the sum has edits of."""
-        if not (self.edits.are_possible and self._manager.exchanged()):
-            return False, set()
-        has_edits, *flags = pending.attempt.buffer["edits"].tolist()
-        return bool(has_edits), set(itertools.compress(pending.fragment.names, flags))
-
-    def _apply(self, pending: _Pending, agreed: GlobalRequest, edited: set[str]) -> None:
+    def _apply(self, pending: _Pending, agreed: GlobalRequest) -> None:
         """Take the outer optimizer's step. Raises StateDamaged if its result is wrong."""
         fragment = pending.fragment
         attempt = pending.attempt
+        edits = pending.edits
         total = attempt.buffer
         (weight,) = total["weight"]
         self._buffers.read(total["float buffers"], weight)
@@ -541,18 +467,16 @@ class DiLoCo(PeerSync):
         # If the data has ended in all members, the mean is 0, and the momentum alone would still move the parameters.
         # Reading the weight makes the host wait for the GPU, so only a run that may lack data does that.
         applies_mean = not may_lack_data or weight > 0
-        # An edit during the delay is in no sum yet, so its parameter stays as it is until the next one. But code that
-        # edits at every step would keep it from ever getting the peers' updates.
-        unsent = self.edits.names() - edited
+        unsent = edits.unsent(is_applied=bool(applies_mean))
         if applies_mean:
             divisor = fragment.divisor(weight, total["share"][0], is_exact=pending.is_exact)
-            frozen = set(itertools.compress(fragment.names, total["frozen"].tolist()[1:] if self._may_freeze else ()))
-            is_sgd = not is_custom(self._config)
-            check = OuterStepCheck(total.bound() / divisor, is_sgd=is_sgd, has_edits=bool(edited or frozen))
-            _, momentum = self._planned_end()
-            fragment.step(total.values.div_(divisor), momentum, alpha, check, edited=edited, frozen=frozen, kept=unsent)
+            has_plain_means = bool(edits.edited or edits.frozen)
+            check = OuterStepCheck(
+                total.bound() / divisor, is_sgd=not is_custom(self._config), has_edits=has_plain_means
+            )
+            mean = total.values.div_(divisor)
+            fragment.step(mean, self._momentum(), alpha, check, edited=edits.edited, frozen=edits.frozen, kept=unsent)
         else:
-            unsent |= pending.sent_edits
             fragment.restore(alpha, kept=unsent)
         self.edits.reset(unsent)
         self._batches.uncounted_steps -= attempt.work.trained
@@ -560,21 +484,19 @@ class DiLoCo(PeerSync):
             fragment.state.feedback.clear()
         # The buffer left at step 18, and steps 19 and 20 are only in the parameters that alpha 0 has just replaced.
         # If the last checkpoint counted their batches as read, a resumed run would never train on them.
-        if is_last and self._delay and len(self.fragments) == 1:
+        if is_last and self._config.applied_delay and len(self.fragments) == 1:
             self._batches.present.return_to(attempt.position)
             self._batches.uncounted_steps = 0.0
-        self._synced_fragments += 1
 
     def _drop_window(self) -> None:
         """Return to the global state in all fragments, because the dropped steps have changed each of them."""
         for fragment in self.fragments:
             fragment.restore()
         self.edits.reset()
-        self._synced_fragments = len(self.fragments)
         self._buffers.restore()
 
     def begin_window(self) -> None:
-        self._steps = self._clock.step % self.interval
+        self._window.move_to(self._clock.step % self.interval, self._window.synced_fragments)
 
     def end_without_commit(self) -> None:
         """End within the window, at the step of the furthest member. A resumed run takes the outer step."""
@@ -627,74 +549,10 @@ class DiLoCo(PeerSync):
         # After the last outer step, a user's code may merge adapters into the frozen parameters.
         return "" if self._frozen.are_intact(user_may_change=self._clock.at_end) else FROZEN_CHANGED
 
-    # The state -------------------------------------------------------------------------------------------------------
+    # For copies and comparisons --------------------------------------------------------------------------------------
 
     def parts(self) -> list[StatePart]:
-        parts = super().parts()
-        for index, fragment in enumerate(self.fragments):
-            name = f"outer_{index}"
-            state = fragment.state
-            parts.append(
-                StatePart(name, StateScope.SHARED, fragment.state_dict, fragment.load_state_dict, heal=fragment.heal)
-            )
-            parts.append(
-                StatePart(f"own_outer_{index}", StateScope.OWN_COPY, fragment.own_state, fragment.load_own_state)
-            )
-            parts.append(StatePart(f"residual_{index}", StateScope.OWN_COPY, state.residual_state, state.load_residual))
-        return [
-            *parts,
-            *self.edits.parts(),
-            StatePart("buffers", StateScope.SHARED, self._buffers.state_dict, self._buffers.load_state_dict),
-            StatePart("window", StateScope.SHARED, lambda: (self._steps, self._synced_fragments), self._load_window),
-            StatePart(SYNC, StateScope.CHECKPOINT, self.state_dict, self.load_state_dict, template=self.template),
-        ]
-
-    def _load_window(self, window: tuple[int, int]) -> None:
-        self._steps, self._synced_fragments = window
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the outer state for a checkpoint. Its tensors have the names and the sharding of the parameters."""
-        state = self._whole_state()
-        if not any(state["masked_steps"]):
-            del state["masked_steps"]
-        return {name: each for name, each in state.items() if self._saves_residuals or not name.startswith(RESIDUAL)}
-
-    def _whole_state(self) -> dict[str, Any]:
-        state: dict[str, Any] = {
-            "steps": self._steps,
-            "fragment_steps": [fragment.steps for fragment in self.fragments],
-            "skipped_steps": [fragment.skipped for fragment in self.fragments],
-            "masked_steps": [fragment.masked for fragment in self.fragments],
-        }
-        for fragment in self.fragments:
-            state |= fragment.state.tensors()
-        return state
-
-    def template(self, keys: Collection[str]) -> dict[str, Any]:
-        """Return the state to read a checkpoint with these keys into.
-
-        Missing entries, for example after a change of the outer optimizer, start as in a new run.
-        """
-        for state in self._states:
-            state.expect_state(keys)
-        return self._whole_state()
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from a checkpoint. Its tensors have already been loaded in place."""
-        self._steps = state.get("steps", 0)
-        count = len(self.fragments)
-        steps = state.get("fragment_steps", [])
-        counts = list(
-            zip(steps, state.get("skipped_steps", []), state.get("masked_steps", [0.0] * len(steps)), strict=True)
-        )
-        # The run resumes with another ``num_fragments``, so no saved count belongs to a present fragment. Each takes
-        # the smallest one, as the steps that all parameters have had since their last outer step.
-        if len(counts) != count:
-            counts = [(min([self._steps, *steps]), 0, 0.0)] * count
-        for fragment, own in zip(self.fragments, counts, strict=True):
-            fragment.load_own_state(own)
-            fragment.state.note_checksums()
-        self._synced_fragments = sum(not fragment.steps for fragment in self.fragments)
+        return [*super().parts(), *self.stored.parts(), *self.edits.parts()]
 
     def _stand_ins(self) -> dict[Hashable, torch.Tensor]:
         pairs = (pair for fragment in self.fragments for pair in fragment.float32_parameters())

@@ -196,8 +196,8 @@ def users_methods(kind: type) -> dict[str, str]:
     return methods
 
 
-def code_in(*classes: type) -> list[CodeType]:
-    """Return the code of some classes' own methods, with that of their lambdas and of the functions that they wrap."""
+def names_in(*classes: type) -> set[str]:
+    """Return the names and texts that some classes' methods use, apart from their own. Only a refusal may ask."""
     values: list[Any] = [member for each in classes for member in vars(each).values() if _is_method(member)]
     seen = set(map(id, values))
     for value in values:  # the list grows
@@ -210,12 +210,7 @@ def code_in(*classes: type) -> list[CodeType]:
             inner = [*_wrapped(value, is_users=True), *(each for each in attributes if type(each) is FunctionType)]
         values += (each for each in inner if id(each) not in seen)
         seen.update(map(id, inner))
-    return [value for value in values if type(value) is CodeType]
-
-
-def names_in(*classes: type) -> set[str]:
-    """Return the names and texts in ``code_in`` some classes. A function's own name does not count in it."""
-    used = ((code, name) for code in code_in(*classes) for name in (*code.co_names, *code.co_consts))
+    used = ((code, name) for code in values if type(code) is CodeType for name in (*code.co_names, *code.co_consts))
     return {name for code, name in used if isinstance(name, str) and name != code.co_name}
 
 

@@ -11,12 +11,10 @@ from monarch_titan.control import events
 from monarch_titan.control.folder.event_log import SeenBatches
 from monarch_titan.monitor.merged_events import parse, parse_merged
 from monarch_titan.runtime import shared_files
-from monarch_titan.runtime.file_io import read_tail
 
 BLOCK = 8 * 2**20
 """Bytes per read."""
 
-TAIL_BYTES = 2**16
 """Room for the last line."""
 
 MERGE_BYTES = BLOCK // 2
@@ -78,9 +76,3 @@ class EventFile:
 
     def close(self) -> None:
         self._file.close()
-
-
-def last_event(path: Path) -> events.Event | None:
-    """Return the last event of a file, without reading the others. Raises OSError if the file is missing."""
-    tail = shared_files.require(path, lambda path: read_tail(path, TAIL_BYTES))
-    return next(parse(tail.splitlines()[-1:]), None)

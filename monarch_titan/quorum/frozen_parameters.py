@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 
 from monarch_titan.quorum.outliers.rule import USER_CHANGE
-from monarch_titan.rank.state_parts import StatePart, StateScope
+from monarch_titan.rank.state_parts import StatePart, StateScope, attribute
 from monarch_titan.rank.tensors import largest_magnitude, quick_checksum
 
 HAVE_CHANGED = "frozen parameters have changed in memory"
@@ -35,10 +35,7 @@ class FrozenParameters:
         self._known: _Summary | None = None
 
     def parts(self) -> list[StatePart]:
-        return [StatePart("frozen_summary", StateScope.SHARED, lambda: self._known and tuple(self._known), self._load)]
-
-    def _load(self, known: tuple[int, float] | None) -> None:
-        self._known = None if known is None else _Summary(*known)
+        return [attribute("frozen_summary", StateScope.SHARED, self, "_known")]
 
     def note_step(self) -> None:
         """Take the summary in the first step, after a user's code has prepared the model."""

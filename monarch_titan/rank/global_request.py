@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from typing import Any
 
 import torch
 import torch.distributed as dist
+
+from monarch_titan.rank.state_parts import StatePart, StateScope, attribute
+from monarch_titan.rank.step_clock import StepClock
 
 # Bit flags of an encoded request. 1 is added to mark the replica as present.
 ENDS = 1
@@ -66,3 +70,44 @@ class GlobalRequest:
         ends, saves, interrupts, finishes = map(bool, flags)
         merged = replace(self, ends=ends, saves=saves, interrupts=interrupts, finishes=finishes)
         return replace(merged, lr_factor=lr_factor, replicas=round(replicas))
+
+
+class Requests:
+    """The request of one rank, from when a user's code makes it until all replicas apply it to their clocks."""
+
+    def __init__(self, clock: StepClock) -> None:
+        self._clock = clock
+        self._pending = self._submitted = GlobalRequest()
+        self._has_finished = False
+
+    def parts(self) -> list[StatePart]:
+        return [
+            attribute("request", StateScope.OWN_COPY, self, "_pending"),
+            attribute("has_finished", StateScope.SHARED, self, "_has_finished"),
+        ]
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether a callback has ended the run, or has asked for that after the last outer step of a stop."""
+        return self._has_finished or self._pending.finishes
+
+    def add(self, **fields: Any) -> None:
+        """Set fields of the pending request."""
+        self._pending = replace(self._pending, **fields)
+
+    def submit(self) -> GlobalRequest:
+        """Return the pending request. It stays pending until ``apply``."""
+        self._submitted = self._pending
+        return self._submitted
+
+    def apply(self, agreed: GlobalRequest) -> None:
+        """Apply the merged request of all ranks and replicas, and clear ours unless it has changed since ``submit``."""
+        if self._pending == self._submitted:
+            self._pending = GlobalRequest()
+        self._has_finished |= agreed.finishes
+        if agreed.saves:
+            self._clock.save_here()
+        if agreed.ends:
+            self._clock.end_here(interrupted=agreed.interrupts)
+        if agreed.lr_factor:
+            self._clock.set_lr_factor(agreed.lr_factor)

@@ -61,6 +61,11 @@ def pickled(name: str, uses: StateScope, save: Callable[[], Any], load: Callable
     return StatePart(name, uses, lambda: pickle.dumps(save()), lambda value: load(pickle.loads(value)))
 
 
+def attribute(name: str, uses: StateScope, owner: object, field: str) -> StatePart:
+    """Return the part for an attribute whose value is replaced, and never changed in place."""
+    return StatePart(name, uses, lambda: getattr(owner, field), lambda value: setattr(owner, field, value))
+
+
 class StateTable:
     """The parts of one rank's state, which are loaded in the order of their rows."""
 

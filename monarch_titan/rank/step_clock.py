@@ -1,10 +1,7 @@
-"""A rank's place in time: its step, its last step, and the request to save or to end.
+"""A rank's place in time: its step and its last step.
 
 TorchTitan adds 1 to the step before it trains, and a loaded state brings its own step. Only this module moves the step
 in any other way, and it moves the learning-rate schedule with it.
-
-To make up for missed steps (``rank.missed_steps``), the step's number goes back, so that the run still ends at
-``training.steps``. But a user's code that runs at each step must see no number twice. For it, the end moves instead.
 """
 
 from __future__ import annotations
@@ -12,13 +9,9 @@ from __future__ import annotations
 import contextlib
 import warnings
 from collections.abc import Callable, Generator
-from dataclasses import replace
 from typing import Any, Protocol
 
-from monarch_titan.checkpoints.folder.run_record import MakeUp
-from monarch_titan.rank.global_request import GlobalRequest
-from monarch_titan.rank.missed_steps import MAX_EMPTY_ENDS, MissedSteps, WindowWork
-from monarch_titan.rank.state_parts import StatePart, StateScope, pickled
+from monarch_titan.rank.state_parts import StatePart, StateScope
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.stepping.optimizers import rewind_schedules, scale_learning_rate
 
@@ -37,42 +30,31 @@ class StepCounter(Protocol):
 
 
 class StepClock:
-    """Moves the step and the end of one rank. All ranks of a replica make the same calls, except ``request``.
+    """Moves the step and the end of one rank. All ranks of a replica make the same calls.
 
     Args:
         on_skip: given for a trainer that has to pass every step number, and called if it cannot.
-        before_skip: called at each step number that ``skip`` leaves.
     """
 
-    def __init__(
-        self,
-        counter: StepCounter,
-        options: TitanOptions,
-        on_skip: Callable[[], None] | None = None,
-        before_skip: Callable[[], None] = lambda: None,
-    ) -> None:
+    def __init__(self, counter: StepCounter, options: TitanOptions, on_skip: Callable[[], None] | None = None) -> None:
         self._counter = counter
         self._options = options
         self._on_skip = on_skip
-        self._before_skip = before_skip
+        self._before_skip: Callable[[], None] = lambda: None
         self.hides_stop = False
         self._hidden_end: int | None = None
         self.schedule_steps = 0
         """Length of the learning-rate schedule. An early end does not change it."""
         self.schedule_start = 0
         """The step after which it began."""
-        self._has_finished = False
         self.ends_here = False
         """Whether anything but ``training.steps`` has set the last step."""
-        self._makes_up = False
-        self._may_repeat_numbers = False
-        self._missed = MissedSteps()
         self.added_steps = 0
+        """The steps by which the end has moved, to make up for missed steps."""
         self.repeated_steps = 0
-        self._highest = 0
-        """These three are as in ``MakeUp``."""
-        self.made_up = 0
-        """The steps that the last outer step has decided to repeat or to add."""
+        """The steps by which the number has gone back instead."""
+        self.highest = 0
+        """The highest number from which it has gone back."""
         self.interrupted = False
         """Whether an order or a lack of replicas has ended training before its last step."""
         self.committed = False
@@ -84,56 +66,35 @@ class StepClock:
         self.save_step: int | None = None
         """The last step at which a checkpoint was requested."""
         self.lr_factor = 1.0
-        self._pending = self._submitted = GlobalRequest()
 
-    def start(self, schedule_start: int = 0, *, makes_up: bool = False, may_repeat_numbers: bool = False) -> None:
-        """Fix the span of the schedule, and what becomes of missed steps. Call it once the trainer is built."""
-        self._makes_up = makes_up
-        self._may_repeat_numbers = may_repeat_numbers
+    def start(self, schedule_start: int = 0) -> None:
+        """Fix the span of the schedule. Call it once the trainer is built."""
         self.schedule_start = schedule_start
         self.schedule_steps = self._options.schedule_steps or self.last_step
 
+    def call_before_skips(self, action: Callable[[], None]) -> None:
+        """Run an action at each step number that ``skip`` leaves."""
+        self._before_skip = action
+
     def parts(self) -> list[StatePart]:
-        """Return the clock's parts of the state. The step itself is in TorchTitan's state."""
-        return [
-            pickled("missed_steps", StateScope.SHARED, self._save_missed, self._load_missed),
-            StatePart("end", StateScope.SHARED, self._save_end, self._load_end),
-            StatePart("request", StateScope.OWN_COPY, lambda: self._pending, self._load_request),
-        ]
+        """Return the clock's part of the state. The step itself is in TorchTitan's state."""
+        return [StatePart("end", StateScope.SHARED, self._save, self._load)]
 
-    def make_up(self) -> MakeUp:
-        """Return the count of missed steps for a checkpoint's record."""
-        return MakeUp(
-            owed=self._missed.owed,
-            uncounted=self.position - self._missed.counted if self._makes_up else 0,
-            added=self.added_steps,
-            repeated=self.repeated_steps,
-            highest=self._highest,
-        )
+    def _save(self) -> tuple[int, int, int, int, bool, bool]:
+        return self.added_steps, self.repeated_steps, self.highest, self.last_step, self.interrupted, self.ends_here
 
-    def resume(self, make_up: MakeUp) -> None:
-        """Take that count from the checkpoint whose step has been loaded."""
-        self._load_missed((self._missed, make_up.added, make_up.repeated, make_up.highest))
-        owed = make_up.owed if self._makes_up else 0.0
-        self._missed = MissedSteps(owed=owed, counted=self.position - make_up.uncounted, floor=max(1, self.position))
-
-    def _save_missed(self) -> tuple[MissedSteps, int, int, int]:
-        return self._missed, self.added_steps, self.repeated_steps, self._highest
-
-    def _load_missed(self, state: tuple[MissedSteps, int, int, int]) -> None:
-        self._missed, added, self.repeated_steps, self._highest = state
-        self._add_steps(added - self.added_steps)
-
-    def _save_end(self) -> tuple[int, bool, bool, bool]:
-        return self.last_step, self.interrupted, self._has_finished, self.ends_here
-
-    def _load_end(self, end: tuple[int, bool, bool, bool]) -> None:
-        step, interrupted, self._has_finished, ends_here = end
-        self.end_at(step, interrupted=interrupted)
+    def _load(self, state: tuple[int, int, int, int, bool, bool]) -> None:
+        added, repeated, highest, last_step, interrupted, ends_here = state
+        self.resume(added, repeated, highest)
+        self.end_at(last_step, interrupted=interrupted)
         self.ends_here = ends_here
 
-    def _load_request(self, request: GlobalRequest) -> None:
-        self._pending = request
+    def resume(self, added: int, repeated: int, highest: int) -> None:
+        """Take over how a saved state has made up for missed steps, and move the end with it."""
+        self._options.steps += added - self.added_steps
+        self.added_steps = added
+        self.repeated_steps = repeated
+        self.highest = highest
 
     # The step --------------------------------------------------------------------------------------------------------
 
@@ -150,12 +111,12 @@ class StepClock:
     @property
     def is_repeated_step(self) -> bool:
         """Whether the run has trained the step's number before, and makes up for missed steps with it."""
-        return self.step <= self._highest
+        return self.step <= self.highest
 
     @property
     def has_passed_step(self) -> bool:
-        """Between steps: whether the run has gone on from this number before, with its validation."""
-        return self.went_back or self.step < self._highest
+        """Between steps: whether the run has been at this number before, and so has had its validation."""
+        return self.went_back or self.step < self.highest
 
     def begin_step(self) -> None:
         """Note that a step begins, which TorchTitan has counted."""
@@ -209,17 +170,7 @@ class StepClock:
     @property
     def is_in_added_steps(self) -> bool:
         """Whether the only steps left are those that make up for missed ones."""
-        return self._makes_up and not self.ends_here and 0 < self.last_step - self.step <= self.added_steps
-
-    @property
-    def is_stuck(self) -> bool:
-        """Whether the run stops because no replica trains its last window."""
-        return self._missed.empty_ends >= MAX_EMPTY_ENDS
-
-    @property
-    def is_finished(self) -> bool:
-        """Whether a callback has ended the run, or has asked for that after the last outer step of a stop."""
-        return self._has_finished or self._pending.finishes
+        return not self.ends_here and 0 < self.last_step - self.step <= self.added_steps
 
     def hide_stops(self) -> None:
         """Let ``training.steps`` keep its value at an interruption, as under torchrun."""
@@ -253,100 +204,31 @@ class StepClock:
         self.committed = False
         self.end_at(self.step, interrupted=True)
 
-    # Requests, which all replicas apply at the same step --------------------------------------------------------------
+    # After an outer step ----------------------------------------------------------------------------------------------
 
-    def request(self, **fields: Any) -> None:
-        """Set fields of this rank's pending request."""
-        self._pending = replace(self._pending, **fields)
-
-    def submit(self) -> GlobalRequest:
-        """Return the pending request. It stays pending until ``apply``."""
-        self._submitted = self._pending
-        return self._submitted
-
-    def apply(self, agreed: GlobalRequest) -> None:
-        """Apply the merged request of all ranks and replicas, and clear ours unless it has changed since ``submit``."""
-        if self._pending == self._submitted:
-            self._pending = GlobalRequest()
-        if agreed.saves:
-            self.save_step = self.step
-        self._has_finished |= agreed.finishes
-        if agreed.ends:
-            self.end_here(interrupted=agreed.interrupts)
-        if agreed.lr_factor:
-            self.set_lr_factor(agreed.lr_factor)
-
-    def commit(
-        self, agreed: GlobalRequest, steps_behind: int = 0, window: WindowWork | None = None, interval: int = 1
-    ) -> GlobalRequest:
-        """Note a committed outer step: skip to the step of its furthest member, and make up for missed steps.
-
-        Returns the part of its request that is applied now. The rest comes again with the next outer step.
-        """
+    def commit(self, steps_behind: int = 0) -> None:
+        """Note a committed outer step, and skip to the step of its furthest member."""
         self.committed = True
         self.went_back = self.lost_edits = False
-        self.made_up = 0
         self.skip(min(steps_behind, self.last_step - self.step))
-        applied = agreed
-        if window is not None and self._makes_up:
-            self._missed.count(window, is_last=self.at_end)
-            applied = self._make_up(agreed, interval)
-        if self.at_former_end and applied.interrupts == applied.ends:  # a callback's end is a true one
-            applied = _postponed(applied)
-        self.apply(applied)
-        if agreed.saves and not applied.saves:
-            self.request(saves=True)
-        if not self.at_end and (applied.saves or not self.made_up):  # at the end, another fragment may follow
-            self._missed.floor = max(1, self.position)
-        return applied
 
-    def _make_up(self, agreed: GlobalRequest, interval: int) -> GlobalRequest:
-        """Repeat the steps that are due, and return the request to apply."""
-        # A stop leaves the missed steps to the next start. But at the last step, the run would look finished.
-        if self.ends_here or (agreed.ends and not (agreed.interrupts and self.at_end)):
-            return agreed
-        if self.is_stuck:
-            agreed = replace(agreed, ends=True, interrupts=True)
-        if not (due := self._missed.due(interval, self.last_step - self.step)):
-            return agreed
-        # Added steps have new numbers, so they may take the schedule behind a checkpoint.
-        room = self.position - (self._missed.floor if self._may_repeat_numbers else max(1, self.schedule_start))
-        if room <= 0 and self.at_end:  # the run has resumed at its last step, whose checkpoint it may not go behind
-            self._repeat(min(due, self.position), keeps_number=True)
-        elif not (agreed.saves or agreed.ends):
-            self._repeat(min(due, room))
-        elif room == 1 and self.at_end and not self.is_stuck:
-            self._repeat(1)
-            return _postponed(agreed)
-        else:  # the checkpoint that follows needs a higher number than the one before
-            self._repeat(min(due, room - 1))
-        return agreed
-
-    def _repeat(self, steps: int, *, keeps_number: bool = False) -> None:
-        """Go back in the plan and in the schedule. The weights stay."""
-        if steps <= 0:
-            return
-        self.made_up = steps
-        self._missed.repeat(steps)
-        if self._may_repeat_numbers and not keeps_number:
-            self._highest = max(self._highest, self.step)
-            self.repeated_steps += steps
-            self._go_back(steps)
-        else:
-            self._add_steps(steps)
-            rewind_schedules(self._counter.lr_schedulers, steps)
-
-    def _add_steps(self, steps: int) -> None:
-        self.added_steps += steps
-        self._options.steps += steps
-
-    def repeat_window(self, agreed: GlobalRequest, steps: int, *, has_edits: bool = False) -> None:
-        """Go back to the start of a dropped window, and apply the request of its outer step."""
+    def repeat_window(self, steps: int, *, has_edits: bool) -> None:
+        """Go back to the start of a dropped window."""
         self.committed = False
         self.lost_edits = has_edits
-        self.made_up = 0
         self._go_back(steps)
-        self.apply(agreed)
+
+    def repeat_numbers(self, steps: int) -> None:
+        """Make up for missed steps by going back in the numbers and in the schedule. The weights stay."""
+        self.highest = max(self.highest, self.step)
+        self.repeated_steps += steps
+        self._go_back(steps)
+
+    def add_steps(self, steps: int) -> None:
+        """Make up for missed steps by moving the end. Only the schedule goes back."""
+        self.added_steps += steps
+        self._options.steps += steps
+        rewind_schedules(self._counter.lr_schedulers, steps)
 
     def _go_back(self, steps: int) -> None:
         self.went_back = True
@@ -354,12 +236,10 @@ class StepClock:
         self._counter.step -= steps
         rewind_schedules(self._counter.lr_schedulers, steps)
 
+    def save_here(self) -> None:
+        self.save_step = self.step
+
     def set_lr_factor(self, factor: float) -> None:
         """Scale the learning-rate schedule by ``factor``, which replaces any earlier one."""
         self.lr_factor = factor
         scale_learning_rate(self._counter.lr_schedulers, factor)
-
-
-def _postponed(request: GlobalRequest) -> GlobalRequest:
-    """Return a request without its checkpoint and its stop. The controller's orders stand until they are applied."""
-    return replace(request, saves=False, ends=False, interrupts=False)

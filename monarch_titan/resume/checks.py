@@ -35,7 +35,7 @@ from monarch_titan.titan.checks.weight_checks import check_resumed, model_notes
 from monarch_titan.titan.configuration.names import manual_name
 from monarch_titan.titan.configuration.stored_options import shared_options, with_items
 from monarch_titan.titan.saving.checkpoint_reader import CheckpointReader, is_of_installed_release
-from monarch_titan.training.callbacks import SHARDS
+from monarch_titan.training.callback_runner import SHARDS
 from monarch_titan.training.saving.rank_layout import RankLayout
 from monarch_titan.training.saving.rank_values import DATALOADER, KEY_OF_RANKS
 from monarch_titan.training.saving.save import REPLICA

@@ -1,31 +1,22 @@
 """What the ranks of a start tell each other about Python files that are not, or no longer, those of its beginning.
 
-A file that the user's code generates is imported as it is. One that the controller has not seen is imported as the
-first rank has found it.
+A file that a rank itself writes is imported as it is. One that the controller has not seen is imported as the first
+rank has found it.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import hashlib
-import math
 import os
-import subprocess
 import sys
-import time
 import traceback
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-CLOCK_SECONDS = 0.05
-"""A file's time lags behind the clock by a tick of the kernel."""
-
-_SET_UP = "set-up"
-_TRAINING = "training"
-"""How the note of a program begins, by the time at which it ran."""
+from monarch_titan.runtime import shared_files
 
 _STANDARD_LIBRARY = os.path.dirname(os.__file__)
 _THIS_PACKAGE = f"{Path(__file__).parents[1]}{os.sep}"
@@ -42,9 +33,6 @@ class LateSources:
         users_files: the real paths of the user's Python files.
     """
 
-    trains_since = math.inf
-    """The time at which this process finished its first step."""
-
     def __init__(self, folder: Path, users_files: Iterable[str]) -> None:
         self._folder = folder
         self._users_files = set(users_files)
@@ -53,32 +41,15 @@ class LateSources:
         """Those of ``_imported`` that this process has written since, for a reload of its own."""
 
     def watch(self) -> None:
-        """From now on, note the Python files that this process writes, and when the user's code runs a program."""
+        """From now on, note the Python files that this process writes."""
         sys.addaudithook(self._on_event)
-        subprocess.Popen.__init__ = self._timed(subprocess.Popen.__init__, of_process=True)
-        subprocess.Popen.wait = self._timed(subprocess.Popen.wait, of_process=True)
-        os.system = self._timed(os.system, of_process=False)
 
     def note_import(self, file: str) -> None:
         self._imported.add(file)
 
     def is_generated(self, file: str) -> bool:
-        """Return whether a rank has written a file, itself or through a program."""
-        if file in self._rewritten:
-            return True
-        with contextlib.suppress(OSError):
-            if (written := f"{_name(file)}.written") in (notes := os.listdir(self._folder)):
-                return True
-            changed = os.path.getmtime(file)
-            programs = (note.split("_") for note in notes if note.startswith((_SET_UP, _TRAINING)))
-            for kind, began, ended in programs:
-                # A person may edit a file while the peers run an evaluation. They keep the module that they have, so
-                # a replica that restarts afterwards must get that one.
-                is_awaited = kind == _SET_UP or float(began) >= self.trains_since
-                if is_awaited and float(began) - CLOCK_SECONDS <= changed <= float(ended):
-                    self._note(written)
-                    return True
-        return False
+        """Return whether a rank has written a file."""
+        return file in self._rewritten or f"{_name(file)}.written" in shared_files.names_in(self._folder)
 
     def first_copy(self, file: str) -> bytes | None:
         """Return a file as it was when a rank first imported it, if the user's code is importing it."""
@@ -109,26 +80,9 @@ class LateSources:
             if file in self._imported:  # the peers run it as it was, and so must a replica that restarts
                 self._rewritten.add(file)
             elif file in self._users_files or self._is_called_by_user():  # a compiler writes thousands of others
-                self._note(f"{_name(file)}.written")
-
-    def _timed(self, call: Callable[..., Any], *, of_process: bool) -> Any:
-        """Wrap a call that starts a program, or waits for it, to note the time from the program's start."""
-
-        @functools.wraps(call)
-        def timed(*arguments: Any, **keywords: Any) -> Any:
-            began = vars(arguments[0]).setdefault("began_at", time.time()) if of_process else time.time()
-            result = call(*arguments, **keywords)
-            if self._is_called_by_user():
-                self._note(f"{_SET_UP if began < self.trains_since else _TRAINING}_{began}_{time.time()}")
-            return result
-
-        timed.__module__ = call.__module__ if of_process else "os"  # where pickle finds it
-        return timed
-
-    def _note(self, name: str) -> None:
-        with contextlib.suppress(OSError):
-            self._folder.mkdir(exist_ok=True)
-            (self._folder / name).touch()
+                with contextlib.suppress(OSError):
+                    self._folder.mkdir(exist_ok=True)
+                    (self._folder / f"{_name(file)}.written").touch()
 
     def _is_called_by_user(self) -> bool:
         """Return whether the nearest caller, other than Python's own modules and the import of sources, is the user."""

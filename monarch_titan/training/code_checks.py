@@ -92,6 +92,11 @@ class CodeChecks:
         self._context = context
         self._methods = methods
         self._warned: set[str] = set()
+        self._has_work = False
+
+    def note_work(self) -> None:
+        """Note that this process has trained a step, which a refusal must not lose."""
+        self._has_work = True
 
     def warn(self, method: str, text: str) -> None:
         """Warn once about a method."""
@@ -110,8 +115,10 @@ class CodeChecks:
                 context.commands.get(timeout=REFUSAL_SECONDS)
         raise ConfigError(line)
 
-    def refuse_after_saving(self, method: str, text: str) -> None:
-        """End the run as at a stop, and let it fail. Training continues until then."""
+    def refuse_without_loss(self, method: str, text: str) -> None:
+        """End the run at once in its first step. Later, training continues until it has saved, as at a stop."""
+        if self._context is not None and not self._has_work:
+            self.refuse(method, text)
         line = self._line(method, text)
         if self._context is not None and line not in self._warned:
             self._warned.add(line)

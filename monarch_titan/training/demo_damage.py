@@ -6,7 +6,7 @@ import os
 
 from monarch_titan.control.events import FaultInjected
 from monarch_titan.rank.tensors import local, sharded
-from monarch_titan.training.callbacks import Callback
+from monarch_titan.training.callback import Callback
 
 FACTOR = -100
 

@@ -13,7 +13,7 @@ from monarch_titan.errors import message_of
 from monarch_titan.float8.counters import counter
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.tensors import significant
-from monarch_titan.training.batches.validation import ValidationBatches
+from monarch_titan.training.batches.validation import Validations
 
 PATHS = ("all_gather", "reduce_scatter", "dispatch")
 """The FP8 communication paths within a replica."""
@@ -48,7 +48,7 @@ class StepReporter:
     Args:
         window: returns the tokens and the seconds that a step's metrics cover.
         loss_tokens: returns the number of tokens in the loss of the step in progress, or None if it is not known.
-        validated: counts the tokens in a validation's loss, if their number differs between replicas.
+        validated: gives the weight of a validation's loss.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class StepReporter:
         context: ReplicaContext,
         window: Callable[[Any], tuple[int, float]],
         loss_tokens: Callable[[], Any] = lambda: None,
-        validated: ValidationBatches | None = None,
+        validated: Validations | None = None,
     ) -> None:
         self._logger = logger
         self._context = context
@@ -67,8 +67,13 @@ class StepReporter:
         self._write_failed = False
         self._dropped: set[str] = set()
         self._float8 = Float8Traffic()
-        self.has_logged = False
-        """Whether the metrics of any step have come."""
+        self._has_logged = False
+        self._missed_logs = 0
+
+    def misses_loss(self, *, is_due: bool) -> bool:
+        """Note the end of a step, and return whether none has logged. A user's loop may log after its first one."""
+        self._missed_logs += is_due and not self._has_logged
+        return self._missed_logs > 1
 
     def log(self, metrics: dict[str, Any], step: int) -> None:
         """Log and report the metrics of a step, of a validation or of user code.
@@ -86,7 +91,7 @@ class StepReporter:
             if values := self._numbers(metrics):
                 self._context.report(Metrics(replica=self._context.replica, step=step, values=values))
             return
-        self.has_logged = True
+        self._has_logged = True
         tokens, seconds = self._window(metrics)
         loss_tokens = self._loss_tokens()
         if self._context.idle or (loss_tokens is not None and not loss_tokens):  # such a step has no loss

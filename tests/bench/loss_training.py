@@ -162,7 +162,7 @@ def train(variant, seed, training_loss=loss_of):
             kill(victim := taken // period % variant.replicas, replicas, optimizers)
             parts = itertools.chain(window[victim], parts) if variant.make_up else parts
             window[victim] = []
-        if replicas and (replicas[0].at_end or replicas[0].sync.steps_to_quorum <= 0):
+        if replicas and (replicas[0].at_end or replicas[0].sync._window.steps_to_quorum <= 0):
             replicas[0].manager.peers.together([replica.outer_steps for replica in replicas])
             if variant.make_up:
                 step = go_back(missed, [*map(len, window)], step, variant, replicas)

@@ -214,7 +214,7 @@ class Replica:
 
     def join(self):
         """How an outer step ended that is taken now; the attempts before are in ``outcomes``, too."""
-        self.sync._retries = True
+        self.sync._window.retries = True
         self.outer_steps()
         return self.outcomes[-1] if self.outcomes else None
 

@@ -74,7 +74,7 @@ def allocating_state(optimizers: Iterable[Optimizer], has_state: Callable[[str],
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     before = [(parameter, parameter.requires_grad) for group in groups for parameter in group["params"]]
     for group in groups:
-        for name, parameter in itertools.zip_longest(group.get("param_names", ()), group["params"], fillvalue=""):
+        for name, parameter in zip(group.get("param_names") or itertools.repeat(""), group["params"], strict=False):
             parameter.requires_grad_(has_state(name))
     try:
         yield

@@ -9,9 +9,10 @@ from typing import Any
 
 import psutil
 
+from monarch_titan.errors import ConfigError
 from monarch_titan.titan.user_code.calls import user_module
 from monarch_titan.titan.user_code.patches import ModulePatch, find_replacements
-from monarch_titan.titan.user_code.program_text import ProgramText
+from monarch_titan.titan.user_code.program_text import assignments
 from monarch_titan.titan.user_code.rebinding import CONSTANTS, has_imported, is_original
 from monarch_titan.titan.user_code.source_files import users_files
 
@@ -19,33 +20,29 @@ from monarch_titan.titan.user_code.source_files import users_files
 def further_changes(
     config: Any, models: set[str], libraries: Collection[str], unfinished: set[str]
 ) -> set[ModulePatch]:
-    """Return the changes to the user's modules and to libraries that the ranks would not make themselves.
+    """Return the changes to the user's modules and to libraries that the ranks would not make. Raises ConfigError.
 
     Args:
         models: those of the libraries' modules that are compared with their source.
         unfinished: the modules of the program itself.
     """
     files = {module: file for module, file in users_files(config).items() if module not in unfinished}
-    text = ProgramText()
+    in_text = set(assignments())
     assigned = user_module(config.torchtitan.module).assigned
     began = psutil.Process().create_time()
-
-    def may_be_edit(patch: ModulePatch) -> bool:
-        """A notebook has imported ``SCALE = 1``, and the file now says 2. That looks like a patch to 1."""
-        if patch.source or patch[:2] in assigned or type(patch.value()) not in CONSTANTS:
-            return False
-        is_newer = patch.module in files and _modified(files[patch.module]) > began
-        return is_newer and not (text.has_text(patch.attribute.rpartition(".")[2]) or text.hands_over(*patch[:2]))
 
     def is_by_function(patch: ModulePatch) -> bool:
         value = patch.value()  # a program may have changed a container in place since
         return not patch.source and assigned.get(patch[:2], ...) is value and not isinstance(value, dict | list)
 
-    found = {patch for patch in find_replacements({*models, *files}, unfinished) if not may_be_edit(patch)}
+    found = find_replacements({*models, *files}, unfinished)
+    # A notebook has imported ``SCALE = 1``, and the file now says 2. That may be an edit, or a patch to 1.
+    for patch in (each for each in found if not each.source and each[:2] not in in_text | assigned.keys()):
+        if type(patch.value()) in CONSTANTS and patch.module in files and _modified(files[patch.module]) > began:
+            remedy = f"reload {patch.module}, or write {patch} = {patch.value()!r} in the program"
+            raise ConfigError(f"{patch} must be as in its file, which has changed, got {patch.value()!r}: {remedy}.")
     known = {patch[:2] for patch in found}
-    written = {
-        ModulePatch(*each, "") for each in {*text.assignments()} - known if each[0] in files or each[0] in libraries
-    }
+    written = {ModulePatch(*each, "") for each in in_text - known if each[0] in files or each[0] in libraries}
     found |= {patch for patch in written if not is_original(patch.value(), patch.module, patch.attribute)}
     found = {patch for patch in found if not is_by_function(patch)}
     return found | {

@@ -8,65 +8,37 @@ import linecache
 import sys
 import traceback
 from collections.abc import Iterator, Mapping
-from types import FunctionType, ModuleType
+from types import ModuleType
 from typing import Any
 
 from monarch_titan.installation.stock import is_stock_module
 from monarch_titan.titan.user_code.patches import is_installed
 
-SETTING = {"setattr", "vars", "__dict__", "object", "multiple"}
-"""The ways to set an attribute by a computed name. The last two follow ``mock.patch``."""
+
+def assignments() -> Iterator[tuple[str, str]]:
+    """Yield the module and the attribute for each ``model.Block.width = ...`` or ``model.SIZES[0] = ...``."""
+    for node, variables in _nodes():
+        match node:
+            case ast.Attribute(owner, name, ast.Store()) | ast.Subscript(ast.Attribute(owner, name), _, ast.Store()):
+                found: Any = _value_of(owner, variables)
+                if issubclass(type(found), ModuleType) and name in vars(found):
+                    yield found.__name__, name
+                elif issubclass(type(found), type) and name in vars(found) and _is_global(found):
+                    yield found.__module__, f"{found.__name__}.{name}"
 
 
-class ProgramText:
-    """The user's code that has led to the present call."""
-
-    def __init__(self) -> None:
-        main = vars(sys.modules["__main__"])
-        texts = [(cell, main) for cell in main.get("_ih", ())]  # IPython's inputs
-        for frame, _ in traceback.walk_stack(sys._getframe()):
-            module = str(frame.f_globals.get("__name__"))
-            if not (is_stock_module(module) or is_installed(module)):
-                lines = linecache.getlines(frame.f_code.co_filename)
-                texts.append(("".join(lines), {**frame.f_globals, **frame.f_locals}))
-        self._nodes: list[tuple[ast.AST, Mapping[str, Any]]] = []
-        for text, variables in texts:
-            with contextlib.suppress(SyntaxError, ValueError):  # a cell with a mistake
-                self._nodes += ((node, variables) for node in ast.walk(ast.parse(text)))
-
-    def has_text(self, name: str) -> bool:
-        """Return whether a string names an attribute, as for ``setattr`` or ``mock.patch``."""
-        strings = (node.value for node, _ in self._nodes if isinstance(node, ast.Constant))
-        return any(str(each).rpartition(".")[2] == name for each in strings)
-
-    def hands_over(self, module: str, attribute: str) -> bool:
-        """Return whether an attribute's module or class is given to a function that sets computed names."""
-        owner: Any = sys.modules[module]
-        for name in attribute.split(".")[:-1]:
-            owner = vars(owner).get(name)
-        for node, variables in self._nodes:
-            match node:
-                case ast.Call(function, arguments) if any(_value_of(each, variables) is owner for each in arguments):
-                    helper = _value_of(function, variables)
-                    names = helper.__code__.co_names if type(helper) is FunctionType else ()
-                    if ast.unparse(function).rpartition(".")[2] in SETTING or {"setattr", "__dict__"} & {*names}:
-                        return True
-                case ast.Attribute(holder, "__dict__") if _value_of(holder, variables) is owner:
-                    return True
-        return False
-
-    def assignments(self) -> Iterator[tuple[str, str]]:
-        """Yield the module and the attribute for each ``model.Block.width = ...`` or ``model.SIZES[0] = ...``."""
-        for node, variables in self._nodes:
-            match node:
-                case ast.Attribute(owner, name, ast.Store()) | ast.Subscript(
-                    ast.Attribute(owner, name), _, ast.Store()
-                ):
-                    found: Any = _value_of(owner, variables)
-                    if issubclass(type(found), ModuleType) and name in vars(found):
-                        yield found.__name__, name
-                    elif issubclass(type(found), type) and name in vars(found) and _is_global(found):
-                        yield found.__module__, f"{found.__name__}.{name}"
+def _nodes() -> Iterator[tuple[ast.AST, Mapping[str, Any]]]:
+    """Yield each node of the user's code that has led to the present call, with its variables."""
+    main = vars(sys.modules["__main__"])
+    texts = [(cell, main) for cell in main.get("_ih", ())]  # IPython's inputs
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        module = str(frame.f_globals.get("__name__"))
+        if not (is_stock_module(module) or is_installed(module)):
+            lines = linecache.getlines(frame.f_code.co_filename)
+            texts.append(("".join(lines), {**frame.f_globals, **frame.f_locals}))
+    for text, variables in texts:
+        with contextlib.suppress(SyntaxError, ValueError):  # a cell with a mistake
+            yield from ((node, variables) for node in ast.walk(ast.parse(text)))
 
 
 def _value_of(node: ast.AST, variables: Mapping[str, Any]) -> Any:

@@ -6,6 +6,7 @@ import copy
 import functools
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -16,7 +17,7 @@ from monarch_titan.control.trainer_reports import OuterStepCommitted, ShardOpene
 from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.data_position import CommittedBatches, DataPosition, ShardBatches, ShardReader
 from monarch_titan.rank.progress import TimeCategory
-from monarch_titan.rank.state_parts import StatePart, StateScope, pickled
+from monarch_titan.rank.state_parts import StatePart, StateScope, attribute, pickled
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.batches.data_shards import ShardLoaders
 
@@ -165,17 +166,12 @@ class SharedData(ReplicaData):
             StatePart(
                 "trained", StateScope.CHECKPOINT, self.batches.trained, self._load_trained, is_data_position=True
             ),
-            StatePart(
-                "uncounted", own, lambda: self.batches.uncounted_steps, self._load_uncounted, is_data_position=True
-            ),
+            replace(attribute("uncounted", own, self.batches, "uncounted_steps"), is_data_position=True),
             pickled("data", StateScope.OWN_COPY, self.batches.state_dict, self.batches.load_state_dict),
         ]
 
     def _load_trained(self, trained: list[int]) -> None:
         self._trained = trained
-
-    def _load_uncounted(self, steps: float) -> None:
-        self.batches.uncounted_steps = steps
 
     def give_back(self, replicas: Iterable[int]) -> None:
         for replica in replicas:

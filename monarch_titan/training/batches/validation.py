@@ -22,13 +22,15 @@ from monarch_titan.errors import one_line
 from monarch_titan.installation.stock import has_released_name, users_methods
 from monarch_titan.quorum.manager import ReplicaManager
 from monarch_titan.rank.context import ReplicaContext
-from monarch_titan.rank.state_parts import StatePart, StateScope
+from monarch_titan.rank.state_parts import StatePart, StateScope, attribute
 from monarch_titan.rank.tensors import from_all_ranks, rank_count
 from monarch_titan.runtime.assignments import replaced
+from monarch_titan.titan import bases, installed
 from monarch_titan.titan.base_adapter import BaseAdapter
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.batches.data_shards import LockstepConfig, WrappedConfig
+from monarch_titan.training.code_checks import CodeChecks
 
 AROUND_LOOP = "_monarch_titan"
 """The attribute of a validator with the function that runs TorchTitan's loop."""
@@ -36,44 +38,76 @@ AROUND_LOOP = "_monarch_titan"
 logger = logging.getLogger(__name__)
 
 
-def divide_validation(
-    adapter: BaseAdapter,
-    options: TitanOptions,
-    manager: ReplicaManager | None,
-    device: torch.device,
-    outcomes: ValidationOutcomes,
-) -> ValidationBatches | None:
-    """Wrap a validator's data. With ``manager``, each member of a quorum validates a share, and counts its tokens."""
-    validator = adapter.validator
-    if "validate" in users_methods(type(validator)):  # it may read its batches where we cannot see them
-        validator.validate = functools.partial(
-            _noting_passes, adapter.trainer, outcomes.note_progress, validator.validate
-        )
-    if not hasattr(validator, "dl_config"):  # a user's validator that reads its data in its own way
-        return None
-    if manager is not None:
-        validator.dl_config = QuorumShardedConfig(validator.dl_config, manager)
-    if "validate" in users_methods(type(validator)) and options.validation_steps == -1:
-        validator.dl_config = LockstepConfig(validator.dl_config, device)
-    loops = (base for base in type(validator).__mro__ if "validate" in vars(base))
-    if (loop := next((each for each in loops if has_released_name(each.__module__)), None)) is None:
-        return None
-    validations = ValidationBatches(
-        adapter, options, device, has_tokens=loop.__module__.startswith("torchtitan.components.")
-    )
-    _observe(loop)
-    setattr(validator, AROUND_LOOP, functools.partial(validations.run, outcomes))
-    return None if manager is None else validations
+class Validations:
+    """Wraps the validator of a rank, and tells the controller how its validations go.
 
+    Args:
+        manager: if given, each member of a quorum validates a share of the data.
+        context: None under torchrun.
+    """
 
-def _noting_passes(
-    trainer: Any, note: Callable[[], None], validate: Callable[..., Any], *given: Any, **named: Any
-) -> Any:
-    """Call ``validate``, and ``note`` before each of its forward passes."""
-    with contextlib.ExitStack() as hooks:
-        for model in trainer.model_parts:
-            hooks.enter_context(model.register_forward_pre_hook(torch.compiler.disable(lambda *_: note())))
-        return validate(*given, **named)
+    def __init__(
+        self, adapter: bases.Adapter, manager: ReplicaManager | None, context: ReplicaContext | None, checks: CodeChecks
+    ) -> None:
+        self._adapter = adapter
+        self._context = context
+        self._checks = checks
+        self._is_share = manager is not None
+        self._has_read = False
+        """Whether any validation of the run has read its data."""
+        self._batches: ValidationBatches | None = None
+        options = installed.titan_options(adapter.config)
+        validator = adapter.validator
+        is_users = "validate" in users_methods(type(validator))
+        if is_users:  # it may read its batches where we cannot see them
+            validator.validate = functools.partial(self._noting_passes, validator.validate)
+        if not hasattr(validator, "dl_config"):
+            return
+        if manager is not None:
+            validator.dl_config = QuorumShardedConfig(validator.dl_config, manager)
+        if is_users and options.validation_steps == -1:
+            validator.dl_config = LockstepConfig(validator.dl_config, adapter.device)
+        loops = (base for base in type(validator).__mro__ if "validate" in vars(base))
+        if (loop := next((each for each in loops if has_released_name(each.__module__)), None)) is not None:
+            has_tokens = loop.__module__.startswith("torchtitan.components.")
+            self._batches = ValidationBatches(adapter, options, adapter.device, self._renew, has_tokens=has_tokens)
+            _observe(loop)
+            setattr(validator, AROUND_LOOP, functools.partial(self._run, self._batches))
+
+    def parts(self) -> list[StatePart]:
+        return [attribute("has_validated", StateScope.ALL, self, "_has_read")]
+
+    @property
+    def tokens(self) -> int:
+        """This replica's weight in the loss of its last validation, or 0 if all replicas validate the same data."""
+        return self._batches.tokens if self._is_share and self._batches is not None else 0
+
+    def _renew(self, *_: object) -> None:
+        """Keep a validation that makes progress from counting as a hang."""
+        if self._context is not None:
+            self._context.progress.renew_pause()
+
+    def _noting_passes(self, validate: Callable[..., Any], *given: Any, **named: Any) -> Any:
+        with contextlib.ExitStack() as hooks:
+            for model in self._adapter.model_parts:
+                hooks.enter_context(model.register_forward_pre_hook(torch.compiler.disable(self._renew)))
+            return validate(*given, **named)
+
+    def _run(self, batches: ValidationBatches, validate: Callable[[], Any]) -> Any:
+        """Call TorchTitan's ``validate``. A later error of the data may pass, but one in the first ends the run."""
+        try:
+            result = batches.run(validate)
+            self._has_read = True
+            return result
+        except NotValidated as failure:
+            error = str(failure)
+        step = self._adapter.step
+        logger.warning("nothing was validated at step %d: %s", step, error or "there is no data")
+        if error and not self._has_read:
+            self._checks.refuse_without_loss("validator.dataloader", f"cannot be read in the first validation: {error}")
+        elif (context := self._context) is not None and self._adapter.reports_loss():
+            context.report(ValidationSkipped(replica=context.replica, step=step, error=error, is_share=self._is_share))
+        return None
 
 
 @functools.cache
@@ -106,56 +140,24 @@ class NotValidated(Exception):
     """Ends a validation on all ranks before the same pass. Its text is the reader's error, or empty without data."""
 
 
-class ValidationOutcomes:
-    """Tells the controller how a rank's validations go. Without ``context``, as under torchrun, it tells nobody.
-
-    Args:
-        reports: whether this rank reports for its replica.
-        is_share: whether the replicas divide the data.
-        refuse: ends the run because of a part of the job.
-    """
-
-    def __init__(
-        self, context: ReplicaContext | None, refuse: Callable[[str, str], None], *, reports: bool, is_share: bool
-    ) -> None:
-        self._context = context
-        self._refuse = refuse
-        self._reports = reports
-        self._is_share = is_share
-        self._has_read = False
-        """Whether any validation of the run has read its data."""
-
-    def parts(self) -> list[StatePart]:
-        return [StatePart("has_validated", StateScope.ALL, lambda: self._has_read, self._load)]
-
-    def _load(self, has_read: bool) -> None:
-        self._has_read = has_read
-
-    def note_progress(self) -> None:
-        """Keep a validation that takes long from counting as a hang."""
-        if self._context is not None:
-            self._context.progress.renew_pause()
-
-    def note_success(self) -> None:
-        self._has_read = True
-
-    def note_skipped(self, step: int, error: str) -> None:
-        """Report a validation without a result. A later error may pass, but one in the first ends the run."""
-        if error and not self._has_read:
-            self._refuse("validator.dataloader", f"cannot be read in the run's first validation: {error}")
-        elif self._context is not None and self._reports:
-            replica = self._context.replica
-            self._context.report(ValidationSkipped(replica=replica, step=step, error=error, is_share=self._is_share))
-
-
 class ValidationBatches:
     """Gives TorchTitan's validator the same number of batches on all ranks, and ends it if the data fails.
 
     Args:
+        on_pass: called before each pass.
         has_tokens: whether the validator takes a mean over the labels of its batches.
     """
 
-    def __init__(self, adapter: BaseAdapter, options: TitanOptions, device: torch.device, *, has_tokens: bool) -> None:
+    def __init__(
+        self,
+        adapter: BaseAdapter,
+        options: TitanOptions,
+        device: torch.device,
+        on_pass: Callable[[], None],
+        *,
+        has_tokens: bool,
+    ) -> None:
+        self._on_pass = on_pass
         self._adapter = adapter
         self._options = options
         self._device = device
@@ -165,26 +167,22 @@ class ValidationBatches:
         self.tokens = 0
         """The replica's tokens in the loss of its last validation, which TorchTitan's validator does not tell."""
 
-    def run(self, outcomes: ValidationOutcomes, validate: Callable[[], Any]) -> Any:
-        """Call the validator's method. If that gets no result, put back what it has changed, and return None."""
+    def run(self, validate: Callable[[], Any]) -> Any:
+        """Call the validator's method. If that gets no result, put back what it has changed, and raise NotValidated."""
         adapter = self._adapter
         metrics = adapter.metrics_processor
         window = adapter.throughput_counters()  # a validation uses them too, and resets them only if it finishes
         modes = {module: module.training for model in adapter.trainer.model_parts for module in model.modules()}
         config = adapter.validator.dl_config
-        agreed = _AgreedConfig(config.config if isinstance(config, LockstepConfig) else config, self, outcomes)
+        agreed = _AgreedConfig(config.config if isinstance(config, LockstepConfig) else config, self)
         try:
             with replaced(adapter.validator, dl_config=agreed):
-                result = validate()
-        except NotValidated as error:
+                return validate()
+        except NotValidated:
             vars(metrics).update(window)
             for module, training in modes.items():
                 module.training = training
-            logger.warning("nothing was validated at step %d: %s", adapter.step, str(error) or "there is no data")
-            outcomes.note_skipped(adapter.step, str(error))
-            return None
-        outcomes.note_success()
-        return result
+            raise
 
     def batches(self, config: Any, runtime: dict[str, Any]) -> Generator[Any]:
         """Yield this rank's batches of one validation. Raises NotValidated. All ranks must iterate together."""
@@ -193,6 +191,7 @@ class ValidationBatches:
         blank = None
         for number in itertools.count(1):
             batches, readers = self._next_pass(own)
+            self._on_pass()
             has_ended = readers < (1 if self._pads else rank_count())
             is_empty = not self.tokens if self._has_tokens else has_ended and number == 1
             if is_empty and (has_ended or number == self._options.validation_steps):
@@ -243,10 +242,6 @@ class ValidationBatches:
 @dataclass(frozen=True, slots=True)
 class _AgreedConfig(WrappedConfig):
     validations: ValidationBatches
-    outcomes: ValidationOutcomes
 
     def build(self, **runtime: Any) -> Generator[Any]:
-        with contextlib.closing(self.validations.batches(self.config, runtime)) as batches:
-            for batch in batches:
-                self.outcomes.note_progress()
-                yield batch
+        return self.validations.batches(self.config, runtime)

@@ -29,13 +29,15 @@ class RegisteredStates:
     An object that appears only after a recovery, as in ``on_begin``, gets its saved value at the next ``adopt``.
     """
 
-    def __init__(self, states: MutableMapping[str, Any], known: Collection[str] = ()) -> None:
+    def __init__(
+        self, states: MutableMapping[str, Any], known: Collection[str] = (), restored: Collection[str] = ()
+    ) -> None:
         self._states = states
         self._known = known
         self._adopted = set(self.names())
         self._waiting: dict[str, Any] = {}
         """Clones of the saved values whose objects are not registered yet."""
-        self.restored: set[str] = set()
+        self._restored = set(restored)
         """The entries that have been loaded."""
 
     def names(self) -> list[str]:
@@ -58,7 +60,7 @@ class RegisteredStates:
             self._load_one(name, saved[name])
 
     def _load_one(self, name: str, value: Any) -> None:
-        self.restored.add(name)
+        self._restored.add(name)
         if isinstance(holder := self._states[name], Stateful):
             holder.load_state_dict(_loaded(value, holder.state_dict()))
         else:
@@ -67,7 +69,7 @@ class RegisteredStates:
     @contextlib.contextmanager
     def keeping(self, names: Collection[str]) -> Generator[None]:
         """Enclose ``on_begin``, and then load those of these entries again that were restored before it."""
-        restored = self.restored.intersection(names, self._states)
+        restored = self._restored.intersection(names, self._states)
         saved = {name: _saved(_state_of(self._states[name]), host_copy) for name in restored}
         yield
         for name in saved.keys() & self._states.keys():

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from monarch_titan.rank.state_parts import StatePart, StateScope
+from monarch_titan.rank.state_parts import StatePart, StateScope, attribute
 from monarch_titan.training.recovery.pickles import LARGE_BYTES
 
 
@@ -30,10 +30,7 @@ class WindowStart:
         self._entries: dict[str, Any] = {}
 
     def parts(self) -> list[StatePart]:
-        return [StatePart("window_start", StateScope.SHARED, lambda: pickle.dumps(self._entries), self._load)]
-
-    def _load(self, entries: bytes) -> None:
-        self._entries = pickle.loads(entries)
+        return [attribute("window_start", StateScope.SHARED, self, "_entries")]
 
     def note(self) -> None:
         """Remember the entries as they are now."""

@@ -29,8 +29,8 @@ from monarch_titan.checkpoints.folder.replacement import is_successor, replace_o
 from monarch_titan.checkpoints.folder.step_files import RankManifest, manifest_path
 from monarch_titan.control.events import CheckpointSaved, WriteFailed
 from monarch_titan.control.trainer_reports import SaveStarted
-from monarch_titan.diloco.diloco import SYNC
 from monarch_titan.diloco.outer_state import RESIDUAL
+from monarch_titan.diloco.stored_state import SYNC
 from monarch_titan.errors import reason_of
 from monarch_titan.options.sections import DAY, Monarch
 from monarch_titan.quorum.replica_sync import ReplicaSync

@@ -57,7 +57,7 @@ from monarch_titan.titan.model.routing import record_routing
 from monarch_titan.titan.saving.checkpoint_reader import load_alone
 from monarch_titan.titan.stepping.optimizers import ChangedOptions, allocating_state
 from monarch_titan.titan.text.local_text import data_layout
-from monarch_titan.training.callbacks import CALLBACKS, SHARDS
+from monarch_titan.training.callback_runner import CALLBACKS, SHARDS
 from monarch_titan.training.saving.background import BackgroundSaves, CheckpointContents, failure_reason
 from monarch_titan.training.saving.final_model import save_once
 from monarch_titan.training.saving.rank_files import discard
@@ -98,6 +98,7 @@ class ReplicaCheckpoints(bases.Checkpointer):
     __loaded: bool | None = None
     """The result of loading, once that is done."""
     __is_attached = False
+    __is_load_skipped = False
     __on_late_load: Callable[[], None] | None = None
     __has_stepped = False
     __save_is_due = False
@@ -121,6 +122,7 @@ class ReplicaCheckpoints(bases.Checkpointer):
         reports: bool = True,
         check_weights: Callable[[str], None] = lambda folder: None,
         refuse: Callable[[str, str], None] = lambda method, text: None,
+        request_save: Callable[[], None] = lambda: None,
     ) -> None:
         """Give the checkpointer the objects that it needs to load TorchTitan's state.
 
@@ -139,6 +141,7 @@ class ReplicaCheckpoints(bases.Checkpointer):
         self.__check_weights = check_weights
         self.__is_attached = True
         self.__refuse = refuse
+        self.__request_save = request_save
 
     def join_loop(self, table: StateTable, saved: CheckpointContents, exporter: Exporter) -> None:
         """Load our parts of the state after TorchTitan has loaded its own, and include them in later checkpoints."""
@@ -230,16 +233,18 @@ class ReplicaCheckpoints(bases.Checkpointer):
         """Ignore the folder's contents: unless the controller chose a step, training starts from scratch."""
         return -1
 
-    def load_if_skipped(self) -> bool:
-        """Load a state that has a step, unless the trainer's loop has loaded. Returns whether it has not.
+    def load_if_skipped(self) -> None:
+        """Load a state that has a step, unless the trainer's loop has loaded.
 
         Initial weights alone wait for its call of ``load``, because it may have its own way to get them.
         """
-        if self.__loaded is not None:
-            return False
-        if self.__context.sources.load_step or not self.initial_load_model_only:
+        self.__is_load_skipped = self.__loaded is None
+        if self.__is_load_skipped and (self.__context.sources.load_step or not self.initial_load_model_only):
             self.__loaded = self.__load_chosen()
-        return True
+
+    def awaits_load(self) -> bool:
+        """Return whether training has begun before the trainer's loop has called ``load``."""
+        return self.__is_load_skipped
 
     def expect_late_load(self, action: Callable[[], None]) -> None:
         """Answer the next ``load`` with an action, if it comes before the first step."""
@@ -322,7 +327,7 @@ class ReplicaCheckpoints(bases.Checkpointer):
             return super()._should_save(curr_step, last_step)
         is_due = self.__is_due(curr_step, last_step)
         if is_due and self.__clock.at_former_end and not last_step:
-            self.__clock.request(saves=True)
+            self.__request_save()
             return False
         return is_due
 

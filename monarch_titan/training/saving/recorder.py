@@ -8,7 +8,9 @@ from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
 from monarch_titan.checkpoints.folder.run_record import EndCause, MakeUp, RunRecord
-from monarch_titan.rank.state_parts import StatePart, StateScope
+from monarch_titan.rank.global_request import Requests
+from monarch_titan.rank.missed_steps import MakeUpSteps
+from monarch_titan.rank.state_parts import StatePart, StateScope, attribute
 from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.training.batches.replica_data import ReplicaData
@@ -20,9 +22,19 @@ TokensByReader: TypeAlias = Mapping[str, list[int]]
 class RunRecorder:
     """Counts on from the record of a start, by the batches that are in the weights."""
 
-    def __init__(self, start: RunRecord, options: TitanOptions, clock: StepClock, data: ReplicaData) -> None:
+    def __init__(
+        self,
+        start: RunRecord,
+        options: TitanOptions,
+        clock: StepClock,
+        make_up: MakeUpSteps,
+        requests: Requests,
+        data: ReplicaData,
+    ) -> None:
         self._start = start
         self._clock = clock
+        self._make_up = make_up
+        self._requests = requests
         self._data = data
         self._step_tokens = options.step_batch * options.seq_len if options.is_language_model else 0
         self._step_batches = options.step_batches
@@ -31,16 +43,13 @@ class RunRecorder:
         """The tokens in the weights, less those of the batches that the data has counted."""
 
     def parts(self) -> list[StatePart]:
-        return [StatePart("token_offset", StateScope.SHARED, lambda: self._offset, self._load_offset)]
-
-    def _load_offset(self, offset: int) -> None:
-        self._offset = offset
+        return [attribute("token_offset", StateScope.SHARED, self, "_offset")]
 
     def note_loaded(self, own: RunRecord | None) -> None:
         """Note that a checkpoint is loaded. ``own`` is its record if this start has saved it."""
         record = own or self._start
         self._offset = (record.tokens or 0) - self._counted()
-        self._clock.resume(record.make_up)
+        self._make_up.resume(record.make_up)
 
     def tokens(self) -> int:
         """Return the tokens in the weights. Those since the last load include the padding of data that ends."""
@@ -56,9 +65,9 @@ class RunRecorder:
         ended_by: EndCause = ""
         if last and self._data.ended and not self._clock.interrupted:
             ended_by = "data"
-        elif last and self._clock.is_finished:
+        elif last and self._requests.is_finished:
             ended_by = "callback"
-        return functools.partial(self._completed, ended_by, self.tokens(), self._clock.make_up())
+        return functools.partial(self._completed, ended_by, self.tokens(), self._make_up.record())
 
     def _completed(self, ended_by: EndCause, tokens: int, make_up: MakeUp, by_reader: TokensByReader) -> RunRecord:
         start = dataclasses.replace(self._start, make_up=make_up)

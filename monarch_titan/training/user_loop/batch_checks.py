@@ -37,6 +37,9 @@ class UsersBatches:
         self._pulled: dict[int, int] = {}
         """Fingerprint of each of the first batches -> the step in which a user's generator has taken it."""
         self._compared_inputs = 0
+        self._has_drawn = False
+        self._is_due = True
+        """Whether the next batch is the first of a step. One shows whether replicas read the same data."""
         self._resumed: list[int] = []
         """The fingerprints of the batches that a new dataloader gives from the position after the first batch."""
         self._watched: list[int] = []
@@ -44,11 +47,14 @@ class UsersBatches:
 
     @functools.cached_property
     def _is_users(self) -> bool:
-        return not is_stock(type(self._rank.dataloader)) or self._rank.has_users_generator
+        return not is_stock(type(self._rank.dataloader)) or self._rank.code.has_generator
 
-    @property
-    def are_checked(self) -> bool:
-        return self._is_users or not isinstance(self._rank.dataloader, LocalTextDataLoader)
+    def note_draw(self) -> None:
+        """Note that the trainer reads from its dataloader."""
+        self._has_drawn = True
+
+    def note_step_end(self) -> None:
+        self._is_due = True
 
     def pulled_from(self, batches: Iterator[Any]) -> Iterator[Any]:
         """Return a dataloader's batches for a generator, and note the first ones if that is a user's."""
@@ -59,11 +65,14 @@ class UsersBatches:
                 self._pulled[fingerprint(batch)] = self._rank.step
             return batch
 
-        return BatchDraws(pull) if self._rank.shares_shards and self._rank.has_users_generator else batches
+        return BatchDraws(pull) if self._rank.shares_shards and self._rank.code.has_generator else batches
 
     def check(self, batch: Any) -> None:
-        """Report a batch that the trainer has drawn. Raises ConfigError."""
+        """Report a batch that the trainer has drawn, if it is the first of its step. Raises ConfigError."""
         rank = self._rank
+        if not self._is_due or (isinstance(rank.dataloader, LocalTextDataLoader) and not self._is_users):
+            return
+        self._is_due = False
         assert rank.loop is not None
         name = type(rank.dataloader).__name__
         shards = rank.loop.data.shared_batches
@@ -79,7 +88,7 @@ class UsersBatches:
         if not probes:
             return
         if found and self._was_read_ahead(found, rank.loop.step_batches):
-            generator = next(each for each in rank.generator_names() if each in rank.methods)
+            generator = next(each for each in rank.generator_names() if each in rank.code.methods)
             rank.checks.refuse(generator, READS_AHEAD)
         self._first.append((found, pickle.dumps(rank.dataloader.state_dict())))
         if len(self._first) < PROBED_STEPS:
@@ -87,7 +96,7 @@ class UsersBatches:
         if self._begins_anew(shard):
             rank.checks.refuse(f"{name}.state_dict", NO_POSITION)
         # A second dataloader may be expensive, so only one replica opens it. A peer's failure would need one too.
-        opens_shards = rank.shares_shards and rank.has_bare_dataloader and not rank.has_users_generator
+        opens_shards = rank.shares_shards and rank.has_bare_dataloader and not rank.code.has_generator
         if rank.step == PROBED_STEPS and shard == 0 and opens_shards and rank.options.data.infinite:
             self._resume_after_first(shard)
 
@@ -136,14 +145,15 @@ class UsersBatches:
 
     @contextlib.contextmanager
     def comparing_inputs(self) -> Generator[None]:
-        """Enclose a step that has its own data. The controller compares the model's inputs in place of its batches."""
+        """Enclose a step. If it has its own data, the controller compares the model's inputs instead of batches."""
         rank = self._rank
-        self._compared_inputs += 1
-        if rank.context is None or self._compared_inputs > FIRST_BATCHES:
+        has_own_data = rank.shares_shards and rank.loop is not None and rank.loop.stepped and not self._has_drawn
+        self._compared_inputs += has_own_data
+        if not has_own_data or self._compared_inputs > FIRST_BATCHES or rank.context is None:
             yield
             return
         inputs = []
         with rank.model_parts[0].register_forward_pre_hook(lambda _, *given: inputs.append(given), with_kwargs=True):
             yield
-        method = rank.methods.get("train_step") or rank.methods.get("train", "the trainer")
+        method = rank.code.methods.get("train_step") or rank.code.methods.get("train", "the trainer")
         rank.checks.report_batch(fingerprint(inputs[:1]), rank.context.replica, rank.step, method, is_users=False)

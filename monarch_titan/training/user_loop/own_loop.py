@@ -26,7 +26,7 @@ class OwnCount:
         self._has_stepped = False
 
     def rewind(self) -> int:
-        """Return to the last finished step, and return by how much the loop was ahead of it."""
+        """Set the trainer to the last finished step. Returns the steps that the loop had counted beyond it."""
         step = self._clock.step
         if self._finished is None:
             # A loop that was written for TorchTitan 0.3 adds 1 on every release.

@@ -82,7 +82,7 @@ def read(trainer):
         has_windows=bool(sync.window),
         has_local_steps=sync.has_local_steps,
         is_exchanging=sync.exchanging,
-        has_edits=bool(sync.edits.names() or (sync.exchanging and sync._pending.sent_edits)),
+        has_edits=bool(sync.edits.names() or (sync.exchanging and sync._pending.edits.sent)),
         may_have_checkpoint_of_peer=bool(context.sources.load_step) and sync.has_peers,
         is_interrupted=rank.clock.interrupted,
         counted=rank.loop.data.committed_batches or [rank.step],

@@ -91,7 +91,7 @@ def finish_with(owner, method, finish):
 
 def serve(trainer):
     """Take the snapshot for a peer that heals in a quorum, and hold it."""
-    loop = rank_of(trainer).membership
+    loop = rank_of(trainer).loop
     parts = loop.recovery._table.save(StateScope.QUORUM) | {
         MANAGER: rank_of(trainer).manager.state_dict(),
         "held": False,
@@ -101,7 +101,7 @@ def serve(trainer):
 
 
 def heal(trainer, description):
-    loop = rank_of(trainer).membership
+    loop = rank_of(trainer).loop
     loop.writer.finish()
     with received(loop.writer.slots, description) as state:
         loop.recovery._table.load(StateScope.QUORUM, state.parts)
@@ -112,7 +112,7 @@ def steps_and_healing(trainer, host):
     yield from range(3)
     written, snapshot = serve(trainer)
     description = described(written, snapshot)
-    rank_of(trainer).membership.writer.slots.release(written.label)
+    rank_of(trainer).loop.writer.slots.release(written.label)
     heal(trainer, description)
     host.note_peak("all")
 
@@ -122,7 +122,7 @@ def slow_readers(trainer, host):
 
     Beside copies, the checkpoint lasts until the third too, and the one between is left out.
     """
-    slots, held = rank_of(trainer).membership.writer.slots, []
+    slots, held = rank_of(trainer).loop.writer.slots, []
     release, start = InMemoryCheckpoints.release, BackgroundSaves.start
 
     def start_after_readers(saves, step, folder):

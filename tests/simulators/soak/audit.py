@@ -44,7 +44,7 @@ class Audit(mt.Callback):
     def on_begin(self):
         for shard, names in enumerate(self._reference()):
             self._places |= {name: (shard, index) for index, name in enumerate(names)}
-        padding, _ = rank_of(self.trainer).membership.data.loaders.open(0).filled(None)
+        padding, _ = rank_of(self.trainer).loop.data.loaders.open(0).filled(None)
         self._places[_name(rows_of(padding)[0]["input"])] = None
         self.trainer.model_parts[0].register_forward_pre_hook(self._train, prepend=True)  # before FSDP gathers
 
@@ -53,7 +53,7 @@ class Audit(mt.Callback):
         context, shards = self.trainer.context, range(self.trainer.config.monarch.data_shards)
         path = Path(context.dump_folder).parent / f"batches_{context.rank}.json"
         if not path.exists():
-            loaders = rank_of(self.trainer).membership.data.loaders
+            loaders = rank_of(self.trainer).loop.data.loaders
             batches = (itertools.islice(loaders.open(shard), KNOWN_BATCHES) for shard in shards)
             names = [[_name(rows_of(batch)[0]["input"]) for batch in each] for each in batches]
             write_atomically(own := path.with_suffix(f".{context.replica}"), json.dumps(names))
@@ -73,14 +73,14 @@ class Audit(mt.Callback):
     @property
     def global_embedding(self):
         """This rank's shard of the embedding, as of the last outer step."""
-        if not (sync := rank_of(self.trainer).membership.sync).window:
+        if not (sync := rank_of(self.trainer).loop.sync).window:
             return local(self._embedding).detach()
         (fragment,) = (each for each in sync.fragments if EMBEDDING in each.names)
         return fragment.state.globals[fragment.names.index(EMBEDDING)]
 
     def damage(self):
         """After a backward pass, spoil a gradient if the batch is a bad one, or by chance a weight or a moment."""
-        context, loop = self.trainer.context, rank_of(self.trainer).membership
+        context, loop = self.trainer.context, rank_of(self.trainer).loop
         if context.idle or not any(each.optimizer_norm for each in loop.sync._guard._baseline.periods):
             return  # without a past, a replica that trains alone cannot be judged
         optimizer, self._strikes = self.trainer.optimizers.optimizers[-1], self._strikes + 1

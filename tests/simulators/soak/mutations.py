@@ -6,11 +6,12 @@ python -m tests.simulators.soak --without NAME
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 
 from monarch_titan.controller.full_restart import FullRestart
 from monarch_titan.quorum.manager import ReplicaManager
 from monarch_titan.quorum.state_server import StateServer
-from monarch_titan.rank.step_clock import StepClock
+from monarch_titan.training.loop import TrainLoop
 from monarch_titan.training.rank_adapter import RankAdapter
 
 VARIABLE = "MONARCH_TITAN_SOAK_WITHOUT"
@@ -18,9 +19,11 @@ VARIABLE = "MONARCH_TITAN_SOAK_WITHOUT"
 
 def _same_step():
     """A replica that skips steps does not publish them, and only an outer step that saves aligns the steps."""
-    commit = StepClock.commit
+    commit = TrainLoop._commit
     ReplicaManager.publish_step = lambda self, step: None
-    StepClock.commit = lambda self, agreed, steps_behind=0: commit(self, agreed, steps_behind * agreed.saves)
+    TrainLoop._commit = lambda self, result: commit(
+        self, result if result.agreed.saves else replace(result, steps_behind=0)
+    )
 
 
 def _heal_twice():

@@ -38,7 +38,7 @@ from monarch_titan.synchronous.overlap import OverlappedAllReduce
 from monarch_titan.titan import installed
 from monarch_titan.training.batches.finite_data import FiniteData
 from monarch_titan.training.batches.replica_data import SharedData
-from monarch_titan.training.callbacks import CallbackRunner
+from monarch_titan.training.callback_runner import CallbackRunner
 from monarch_titan.training.loop import TrainLoop
 from monarch_titan.training.recovery import recovery, rejoin
 from monarch_titan.training.saving import checkpointer, rank_files
@@ -195,16 +195,16 @@ class Rank:
 
     def _step(self):
         time.sleep(STEP_SECONDS)
-        loop, context = rank_of(self._trainer).membership, self._runner.context
+        loop, context = rank_of(self._trainer).loop, self._runner.context
         # Weights that diverge in the last step before an exchange or a checkpoint are beyond any recovery.
         ordinary = loop.sync.window and not (loop.clock.committed or context.idle or context.save_now)
-        ordinary = ordinary and loop.sync.steps_to_quorum > 1 and not isinstance(loop.data, FiniteData)
+        ordinary = ordinary and loop.sync._window.steps_to_quorum > 1 and not isinstance(loop.data, FiniteData)
         ordinary = ordinary and loop.clock.step + 2 * loop.sync.interval < loop.clock.last_step
         self._at(Moment.STEP, (Kind.DIVERGE, Kind.CORRUPT) if ordinary else ())
 
     def _commit(self):
-        if rank_of(self._trainer).membership is not None:  # a checkpoint that is loaded reports its position, too
-            sync = rank_of(self._trainer).membership.sync
+        if rank_of(self._trainer).loop is not None:  # a checkpoint that is loaded reports its position, too
+            sync = rank_of(self._trainer).loop.sync
             largest = self._audit.global_embedding.abs().max().item()
             self._ask(Commit(read(self._trainer), sync.digest() + sync.optimizer_digest(), largest))
             self._at(Moment.COMMIT)

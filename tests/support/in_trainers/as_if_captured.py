@@ -5,7 +5,7 @@ from pathlib import Path
 
 import monarch_titan
 from monarch_titan.rank.tensors import local
-from monarch_titan.training.callbacks import Callback
+from monarch_titan.training.callback import Callback
 
 PACKAGE = Path(monarch_titan.__file__).parent
 ALLOWED = {"titan/stepping/cpu.py", "titan/v4/cpu.py", "titan/v4/compat.py", "titan/compat.py", "runtime/file_io.py"}

@@ -61,16 +61,16 @@ class Damage(mt.Callback):
         if context.rank < torch.distributed.get_world_size() - 1 or (struck.exists() and not self._again):
             return
         struck.touch()
-        rank_of(self.trainer).membership.writer.wait()  # a snapshot of the step before may still be reading
+        rank_of(self.trainer).loop.writer.wait()  # a snapshot of the step before may still be reading
         if self._target == "sum":
-            rank_of(self.trainer).membership.sync._exchange.sum = self._sum_wrongly
+            rank_of(self.trainer).loop.sync._exchange.sum = self._sum_wrongly
             return
         for name, parameter in self._parameters:
             if self._tensor in name:
                 self._change(local(self._of(parameter)))
 
     def _sum_wrongly(self, buffer, numel, *residual):
-        exchange = rank_of(self.trainer).membership.sync._exchange
+        exchange = rank_of(self.trainer).loop.sync._exchange
         del exchange.sum
         pending = exchange.sum(buffer, numel, *residual)
         self._change(buffer[:numel])

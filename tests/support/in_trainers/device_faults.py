@@ -7,7 +7,7 @@ from pathlib import Path
 
 import torch
 
-from monarch_titan.training.callbacks import Callback
+from monarch_titan.training.callback import Callback
 
 HANG_SECONDS = 200
 

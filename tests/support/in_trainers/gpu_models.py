@@ -17,7 +17,7 @@ from monarch_titan.diloco import outer_state
 from monarch_titan.quorum.manager import ReplicaManager
 from monarch_titan.quorum.memory_headroom import MemoryHeadroom
 from monarch_titan.titan import installed
-from monarch_titan.training.callbacks import Callback
+from monarch_titan.training.callback import Callback
 
 _patches = contextlib.ExitStack()
 

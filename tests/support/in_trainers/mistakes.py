@@ -36,5 +36,5 @@ class Mistake(mt.Callback):
     def _is_due(self):
         if self._batch is None:
             return self.trainer.step == self._step
-        present = rank_of(self.trainer).membership.data.shared_batches.present
+        present = rank_of(self.trainer).loop.data.shared_batches.present
         return (present.shard, present.drawn - 1) == (1, self._batch)

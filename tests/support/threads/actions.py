@@ -1,6 +1,6 @@
 """Actions for the script of a ``ThreadedRun``. Each gets the replica, on its thread."""
 
-from monarch_titan.training.callbacks import Callback
+from monarch_titan.training.callback import Callback
 from monarch_titan.training.trainer import rank_of
 
 
@@ -57,7 +57,7 @@ def request(method, *arguments):
 
 def scale_weights(factor=-1000.0):
     def act(replica):
-        rank_of(replica.trainer).membership.writer.wait()  # a snapshot of the step before may still read them
+        rank_of(replica.trainer).loop.writer.wait()  # a snapshot of the step before may still read them
         replica.model.head.detach().mul_(factor)
 
     return act

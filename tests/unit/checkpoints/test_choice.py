@@ -35,6 +35,8 @@ from monarch_titan.checkpoints.folder.step_files import is_half_written, manifes
 from monarch_titan.control.events import CheckpointSaved, WriteFailed
 from monarch_titan.options.sections import Monarch
 from monarch_titan.quorum.replica_sync import ReplicaSync
+from monarch_titan.rank.global_request import Requests
+from monarch_titan.rank.missed_steps import MakeUpSteps
 from monarch_titan.rank.progress import TrainingPhase
 from monarch_titan.rank.randomness import random_state, set_random_state
 from monarch_titan.rank.snapshot_writer import SnapshotWriter
@@ -367,7 +369,8 @@ class Saving:
         copies = InMemoryCheckpoints(context, monarch, clock, sync, self.writer, contents, device, has_user_code=False)
         parts = {"sync": sync, "data": ReplicaData({}, None), "copies": copies, "model_parts": [self.model]}
         sizes = SimpleNamespace(is_language_model=False, step_batches=1, data=SimpleNamespace(infinite=True))
-        parts["recorder"] = RunRecorder(RunRecord(), sizes, clock, parts["data"])
+        make_up = MakeUpSteps(clock, is_on=False, may_repeat_numbers=False)
+        parts["recorder"] = RunRecorder(RunRecord(), sizes, clock, make_up, Requests(clock), parts["data"])
         self.checkpoints.attach_to_replica(context, clock, None)
         self.checkpoints.join_loop(
             StateTable([]), CheckpointContents(**parts, device=device, monarch=monarch, options={VERSION: MINOR}), None

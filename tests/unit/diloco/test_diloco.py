@@ -465,7 +465,7 @@ def test_an_empty_fragment_has_its_buffer_where_the_parameters_are():
     # NCCL reduces nothing that lies in the CPU's memory.
     elsewhere = torch.nn.Linear(8, 1, bias=False, device="meta")
     replica = Replica(Peers(1).managers[0], elsewhere, num_fragments=3)
-    terms = [replica.sync._terms(part, (), has_edits=False) for part in replica.sync.fragments]
+    terms = [replica.sync._terms(part) for part in replica.sync.fragments]
     assert {each["weight"].device.type for each in terms} == {"meta"}
 
 
@@ -477,13 +477,15 @@ def test_ranks_that_healed_from_peers_at_different_steps_continue_at_the_furthes
     """Otherwise one rank would take another inner step during a delayed exchange, and wait for the other for ever."""
     healthy, healed = replicas(2, sync_steps=4, fragment_sync_delay=1, fragment_update_alpha=TINY_ALPHA)
     healthy.sync.count_steps(1, trained=True)
-    healed.sync._clock = clock = SimpleNamespace(step=1, last_step=8, passes_all_steps=all_steps)
+    healed.sync._clock = healed.sync._window._clock = clock = SimpleNamespace(
+        step=1, last_step=8, passes_all_steps=all_steps
+    )
     healed.manager.discard_state = heal_again = Mock()
     clock.skip = lambda steps, on_all_ranks: setattr(clock, "step", clock.step + steps)
     healed.manager.heal_from, healed.manager.publish_step = healthy.manager, lambda _: None
     monkeypatch.setattr(diloco, "from_all_ranks", lambda step: [step, 3])
     healthy.manager.peers.together([healthy.sync.join_quorum, healed.sync.join_quorum])
-    assert (clock.step, healed.sync.steps_to_quorum) == (3, 0)
+    assert (clock.step, healed.sync._window.steps_to_quorum) == (3, 0)
     assert heal_again.called == all_steps
 
 
@@ -590,13 +592,13 @@ def test_checkpoint_brings_back_globals_momentum_and_window(tmp_path, outer_step
         outer_step([replica, peer], [0.1 * step, 0.2 * step + 0.3])
     replica.end_step()  # in the middle of a window
     replica.sync.fragments[-1].skipped = 1
-    dcp.save({"sync": replica.sync.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
+    dcp.save({"sync": replica.sync.stored.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
     (resumed,) = replicas(1, **config)
     load(resumed, tmp_path)
     assert resumed.sync.digest() == replica.sync.digest()
     assert resumed.sync.optimizer_digest() == replica.sync.optimizer_digest()
     assert [f.skipped for f in resumed.sync.fragments] == [0] * (fragments - 1) + [1]
-    ends = [resumed.sync.state_dict()["steps"], replica.sync.state_dict()["steps"]]
+    ends = [resumed.sync.stored.state_dict()["steps"], replica.sync.stored.state_dict()["steps"]]
     assert ends == [1, 1]
 
 
@@ -623,7 +625,7 @@ def test_other_options_of_outer_steps_are_applied_to_a_checkpoint(tmp_path, befo
     replica, peer = replicas(2, **common | before)
     for step in range(3):
         outer_step([replica, peer], [0.1 * step, 0.2 * step + 0.3])
-    dcp.save({"sync": replica.sync.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
+    dcp.save({"sync": replica.sync.stored.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
     resumed, other = replicas(2, **common | after)
     for each in (resumed, other):
         load(each, tmp_path)
@@ -640,7 +642,7 @@ def test_other_options_of_outer_steps_are_applied_to_a_checkpoint(tmp_path, befo
 def test_new_options_of_the_outer_optimizer_are_applied(tmp_path, option):
     replica, peer = replicas(2)
     outer_step([replica, peer], [0.1, 0.3])
-    dcp.save({"sync": replica.sync.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
+    dcp.save({"sync": replica.sync.stored.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
     (resumed,) = replicas(1, outer_optimizer=OuterOptimizer(**option))
     load(resumed, tmp_path)
     ((name, value),) = option.items()
@@ -752,12 +754,12 @@ def test_each_fragment_restarts_from_its_own_last_outer_step(tmp_path):
     back.sync.restart_from_globals()
     assert back.values() == [[pytest.approx(1 - 0.7 * 1.9 * 0.5)], [1.0]]
     back.end_step()
-    dcp.save({"sync": back.sync.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
+    dcp.save({"sync": back.sync.stored.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
     load(resumed, tmp_path)
     restored.restore_copy(back)
     for replica in (back, resumed, restored):
         assert [part.weight for part in replica.sync.fragments] == [1 / 2, 1 / 6]
-        assert replica.sync.steps_to_quorum == 2
+        assert replica.sync._window.steps_to_quorum == 2
 
 
 def test_buffers_stay_where_nobody_contributes():

@@ -75,7 +75,7 @@ def test_replicas_that_stop_at_different_steps_use_the_same_momentum():
 def test_continued_run_follows_the_same_ramp(tmp_path, saved):
     whole, continued = replicas(2, sync_steps=4, ramp=True), replicas(2, sync_steps=4, ramp=True)
     train(whole, range(1, saved + 1), total=42)
-    dcp.save({"sync": whole[0].sync.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
+    dcp.save({"sync": whole[0].sync.stored.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
     for replica in continued:
         outer_steps.load(replica, tmp_path)
         replica.model.load_state_dict(whole[0].model.state_dict())

@@ -38,10 +38,10 @@ def test_each_token_of_a_window_counts_alike():
 
 def test_tokens_of_a_window_survive_a_copy_and_a_checkpoint(tmp_path):
     (trained,), (restored,), (resumed,) = (replicas(1, sync_steps=4) for _ in range(3))
-    assert "masked_steps" not in trained.sync.state_dict()
+    assert "masked_steps" not in trained.sync.stored.state_dict()
     train(trained, 2.0, 10, 30)
     restored.restore_copy(trained)
-    dcp.save({"sync": trained.sync.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
+    dcp.save({"sync": trained.sync.stored.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
     load(resumed, tmp_path)
     for replica in (trained, restored, resumed):
         train(replica, 2.0, 100)
@@ -94,7 +94,7 @@ def test_replicas_with_different_frozen_parameters_do_not_commit():
 @pytest.mark.parametrize("delay", [0, 1])
 @pytest.mark.parametrize(("cut", "steps"), [(1, [1, 4, 7]), (2, [2, 4, 7])])
 def test_outer_steps_return_to_multiples_of_the_interval(run, cut, steps, delay):
-    run.before(step=cut, replica=0, do=lambda replica: rank_of(replica.trainer).membership.sync.cut_window())
+    run.before(step=cut, replica=0, do=lambda replica: rank_of(replica.trainer).loop.sync.cut_window())
     run.train(
         ALONE,
         "training.steps=7",

@@ -182,7 +182,7 @@ def test_checkpoint_brings_each_replica_its_own_back(tmp_path):
     pair, resumed = replicas(2), replicas(2)
     windows(pair, 0)
     for rank, (replica, fresh) in enumerate(zip(pair, resumed, strict=True)):
-        dcp.save({"sync": replica.sync.state_dict()}, checkpoint_id=tmp_path / str(rank), no_dist=True)
+        dcp.save({"sync": replica.sync.stored.state_dict()}, checkpoint_id=tmp_path / str(rank), no_dist=True)
         outer_steps.load(fresh, tmp_path / str(rank))
         for parameter, saved in zip(fresh.model.parameters(), replica.model.parameters(), strict=True):
             parameter.detach().copy_(saved)
@@ -198,11 +198,11 @@ def test_checkpoint_brings_each_replica_its_own_back(tmp_path):
 def test_checkpoint_of_a_run_without_it_can_be_gone_on_from(tmp_path):
     exact, quantized = replicas(2, None), replicas(2)
     windows(exact, 0)
-    dcp.save({"sync": exact[0].sync.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
+    dcp.save({"sync": exact[0].sync.stored.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
     outer_steps.load(quantized[0], tmp_path)
     assert quantized[0].sync.digest() == exact[0].sync.digest()
     assert not residuals(quantized[0])[0].any()
-    assert any("residual" in name for name in quantized[0].sync.state_dict()), "the next checkpoint has it"
+    assert any("residual" in name for name in quantized[0].sync.stored.state_dict()), "the next checkpoint has it"
 
 
 # A peer that is lost

@@ -36,7 +36,7 @@ def _full_gpus():
 
 
 def fragment_of(replica):
-    return rank_of(replica.trainer).membership.sync.fragments[0]
+    return rank_of(replica.trainer).loop.sync.fragments[0]
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
@@ -69,7 +69,7 @@ def test_state_that_changes_in_host_memory_reaches_no_model(run, part):
     run.train(HOST, WINDOWS, "training.steps=16", survives=StateDamaged)
     (failure,) = run.events(ReplicaFailed)
     assert failure.replica == 1 and (part == "globals" or HAS_CHANGED in failure.cause)
-    assert len({rank_of(each.trainer).membership.sync.optimizer_digest() for each in run.replicas.values()}) == 1
+    assert len({rank_of(each.trainer).loop.sync.optimizer_digest() for each in run.replicas.values()}) == 1
 
 
 def test_copies_that_share_a_damaged_state_are_not_restored(run):
@@ -83,7 +83,7 @@ def test_copies_that_share_a_damaged_state_are_not_restored(run):
 
 def test_damage_that_the_last_save_finds_spoils_the_copies(run):
     def damage(replica):
-        sync = rank_of(replica.trainer).membership.sync
+        sync = rank_of(replica.trainer).loop.sync
         sync.fragments[0].state.momentum()[0].view(-1)[0] += 1e-4
         with pytest.raises(StateDamaged) as caught:
             sync.before_last_save()
@@ -98,10 +98,10 @@ def test_damage_that_the_last_save_finds_spoils_the_copies(run):
 
 def test_mirrored_copy_never_gives_way(run):
     def mirror(replica):
-        rank_of(replica.trainer).membership.writer.slots._is_mirrored = True
+        rank_of(replica.trainer).loop.writer.slots._is_mirrored = True
 
     def count(replica):
-        slots = rank_of(replica.trainer).membership.writer.slots
+        slots = rank_of(replica.trainer).loop.writer.slots
         counts.append(len(slots._ask(slots.store, "labels", **slots._owner)["labels"]))
 
     counts = []
@@ -136,6 +136,6 @@ def die_in_the_second_bucket(replica):
 def test_survivor_gets_the_gradients_back_that_a_lost_sum_has_overwritten(run, copies):
     run.after_backward(step=4, replica=1, do=die_in_the_second_bucket)
     run.train(SYNCHRONOUS, copies, "training.steps=5")
-    assert rank_of(run.replicas[0].trainer).membership.sync._in_place is not None
+    assert rank_of(run.replicas[0].trainer).loop.sync._in_place is not None
     run.assert_weights(Reference().synchronous_steps(3).synchronous_steps(shards=[0]).synchronous_steps())
     assert len(run.inputs) == 2 * 5, "no pass is repeated"

@@ -122,7 +122,7 @@ def test_host_that_is_wrong_twice_is_replaced(run):
 
 def test_outlier_that_healing_does_not_help_is_restarted(run):
     def damage_after_healing(replica):
-        rank_of(replica.trainer).membership.sync._after_healing = lambda: scale_second_moments()(replica)
+        rank_of(replica.trainer).loop.sync._after_healing = lambda: scale_second_moments()(replica)
 
     run.before(step=4, replica=1, do=scale_second_moments())
     run.before(step=4, replica=1, do=damage_after_healing)
@@ -239,7 +239,7 @@ def test_spike_returns_all_fragments_to_the_global_state(run):
     equal = []
 
     def compare(replica):
-        fragments = rank_of(replica.trainer).membership.sync.fragments
+        fragments = rank_of(replica.trainer).loop.sync.fragments
         equal.extend(torch.equal(*pair) for fragment in fragments for pair in fragment.pairs())
 
     run.after(step=6, replica=0, do=compare)

@@ -6,10 +6,11 @@ import math
 import pytest
 
 from monarch_titan.control.events import ReplicaFailed, Scaled, Step
+from monarch_titan.errors import CallbackFailed
 from monarch_titan.monitor.observers import callback_observer
 from monarch_titan.options.sections import Monarch
 from monarch_titan.rank.global_request import GlobalRequest
-from monarch_titan.training.callbacks import Callback, CallbackFailed
+from monarch_titan.training.callback import Callback
 from monarch_titan.training.trainer import MonarchTrainer
 from tests.support.threads.run import CHECKPOINTS, WITHOUT_PEERS
 
@@ -65,7 +66,7 @@ def test_controller_tells_those_that_want_to_know():
 def test_ranks_without_peers_end_together_when_one_has_had_enough(run, monkeypatch):
     """Each may go by a clock of its own, and would wait for the others for ever."""
     monkeypatch.setattr(MonarchTrainer, "should_continue_training", lambda _: True)
-    monkeypatch.setattr("monarch_titan.training.rank_adapter.on_all_ranks", lambda *_: run.replicas[0].trainer.step < 3)
+    monkeypatch.setattr("monarch_titan.training.loop.on_all_ranks", lambda *_: run.replicas[0].trainer.step < 3)
     run.train(*WITHOUT_PEERS, CHECKPOINTS)
     assert len(run.inputs) == 3
     assert run.checkpoint(3).exists()

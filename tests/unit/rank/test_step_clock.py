@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from monarch_titan.rank.global_request import GlobalRequest
+from monarch_titan.rank.global_request import GlobalRequest, Requests
 from monarch_titan.rank.state_parts import StateScope, StateTable
 from monarch_titan.rank.step_clock import StepClock
 
@@ -26,13 +26,14 @@ def test_early_end_keeps_the_length_of_the_schedule(configured, length):
 
 def test_commit_skips_no_further_than_the_end_and_a_stop_there_interrupts_nothing():
     clock = clock_at(8)
-    clock.commit(GlobalRequest(ends=True, saves=True, interrupts=True), steps_behind=5)
+    clock.commit(steps_behind=5)
+    Requests(clock).apply(GlobalRequest(ends=True, saves=True, interrupts=True))
     assert (clock.step, clock.save_step, clock.interrupted) == (10, 10, False)
 
 
 def test_interruption_outlasts_a_second_end_and_reaches_a_healing_peer():
     clock = clock_at(4)
-    clock.commit(GlobalRequest())
+    clock.commit()
     clock.end_without_commit()
     assert not clock.committed
     clock.end_here(interrupted=False)
@@ -42,11 +43,11 @@ def test_interruption_outlasts_a_second_end_and_reaches_a_healing_peer():
 
 
 def test_request_during_an_exchange_waits_for_the_next_one():
-    clock = clock_at(4)
-    sent = clock.submit()
-    clock.request(saves=True)
-    clock.apply(sent)
-    assert clock.submit() == GlobalRequest(saves=True)
+    requests = Requests(clock_at(4))
+    sent = requests.submit()
+    requests.add(saves=True)
+    requests.apply(sent)
+    assert requests.submit() == GlobalRequest(saves=True)
 
 
 def test_data_that_ends_takes_the_step_back_unless_it_is_the_first():

@@ -33,16 +33,17 @@ def home(tmp_path):
 
 
 def value_in_rank(home, code):
-    (home / "mine.py").write_text(f"import importlib.util, os, pathlib, subprocess, sys\n{code}\nprint(late.VALUE)")
+    (home / "mine.py").write_text(f"import importlib.util, os, pathlib, sys\n{code}\nprint(late.VALUE)")
     environment = os.environ | {"PYTHONPATH": str(ROOT)}
     command = [sys.executable, "-B", "-c", RANK]
     return subprocess.check_output(command, cwd=home, env=environment, text=True, timeout=60).strip()
 
 
-@pytest.mark.parametrize("code", [BY_PATH.format("late.py"), "from folder import late", "os.system(':'); import late"])
+@pytest.mark.parametrize(
+    "code", [BY_PATH.format("late.py"), "from folder import late", "os.system('echo VALUE = 7 > late.py'); import late"]
+)
 def test_edited_or_deleted_file_is_as_at_the_start(home, code):
     (home / "late.py").write_text("VALUE = 'edited'")
-    os.utime(home / "late.py", (1, 1))
     assert value_in_rank(home, code) == "old"
 
 
@@ -58,31 +59,10 @@ def test_file_that_the_controller_has_not_seen_is_as_the_first_rank_has_found_it
     [
         "pathlib.Path('late.py').write_text('VALUE = 7')",
         "pathlib.Path('draft').write_text('VALUE = 7'); os.replace('draft', 'late.py')",
-        "subprocess.check_call('echo VALUE = 7 > late.py', shell=True)",
-        "subprocess.check_output('echo VALUE = 7 > late.py', shell=True)",
-        "subprocess.Popen('echo VALUE = 7 > late.py', shell=True).wait()",
-        "import pickle; pickle.loads(pickle.dumps(os.system))('echo VALUE = 7 > late.py')",
     ],
 )
 def test_generated_file_is_imported_as_it_is_also_by_another_rank(home, generate):
     assert value_in_rank(home, f"{generate}; import late") == value_in_rank(home, "import late") == "7"
-
-
-TRAINS = (
-    "import time; from monarch_titan.runtime.late_sources import LateSources; LateSources.trains_since = time.time()"
-)
-
-
-@pytest.mark.parametrize("before", ["pass", "import late"])
-def test_file_that_a_program_of_the_training_generates_is_imported_as_it_is_also_after_a_restart(home, before):
-    generate = "os.system('echo VALUE = 7 > late.py'); import late; importlib.reload(late)"
-    assert value_in_rank(home, f"{before}; {TRAINS}; {generate}") == value_in_rank(home, "import late") == "7"
-
-
-@pytest.mark.parametrize("restart", ["import late", f"{TRAINS}; import late"])
-def test_imported_file_that_is_edited_during_a_program_is_as_at_the_start_after_a_restart(home, restart):
-    code = f"import late; {TRAINS}; os.system('echo VALUE = 7 > late.py')"
-    assert value_in_rank(home, code) == value_in_rank(home, restart) == "old"
 
 
 def test_imported_file_that_a_rank_writes_changes_only_for_its_own_reload(home):

@@ -15,7 +15,7 @@ from monarch_titan.rank.global_request import GlobalRequest
 from monarch_titan.rank.missed_steps import MemberWork
 from monarch_titan.rank.tensors import digest
 from monarch_titan.synchronous.gradients import GradientSync, StepSuperseded
-from monarch_titan.training.rank_adapter import share
+from monarch_titan.training.batches.step_size import share
 from tests.support.numbers import shards
 from tests.support.outer_steps import DESCRIPTION, NO_CLOCK
 

@@ -188,7 +188,7 @@ def _bucket_for_each_matrix(monkeypatch):
 
 def in_the_middle(action):
     def act(replica):
-        sync = rank_of(replica.trainer).membership.sync
+        sync = rank_of(replica.trainer).loop.sync
         assert buckets_under_way(sync) == 2
         sync._overlap._buffer._bucket_sums[-1]()
         action(replica)
@@ -221,7 +221,7 @@ class TestWholeTrainers:
 
     def test_wrong_bucket_is_summed_again(self, run):
         def damage_bucket(replica):
-            rank_of(replica.trainer).membership.sync._overlap._buffer.buckets[0][0] += 1
+            rank_of(replica.trainer).loop.sync._overlap._buffer.buckets[0][0] += 1
 
         run.after_backward(step=3, replica=1, do=in_the_middle(damage_bucket))
         run.train(SYNCHRONOUS, "training.steps=4")

@@ -31,8 +31,8 @@ def flip(tensor):
 
 
 def fragment_of(replica):
-    rank_of(replica.trainer).membership.writer.wait()
-    return rank_of(replica.trainer).membership.sync.fragments[0]
+    rank_of(replica.trainer).loop.writer.wait()
+    return rank_of(replica.trainer).loop.sync.fragments[0]
 
 
 def after_next_sum(manager, damage):
@@ -124,7 +124,7 @@ def damage_momentum(replica):
 
 
 def damage_frozen(replica):
-    rank_of(replica.trainer).membership.writer.wait()
+    rank_of(replica.trainer).loop.writer.wait()
     replica.model.gain.mul_(64)
 
 

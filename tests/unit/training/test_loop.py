@@ -20,7 +20,7 @@ from monarch_titan.control.events import (
 from monarch_titan.control.trainer_reports import OuterStepCommitted, TrainerFinished, WindowTimed
 from monarch_titan.errors import ConfigError
 from monarch_titan.rank.global_request import GlobalRequest
-from monarch_titan.training.loop import TrainLoop
+from monarch_titan.synchronous.gradients import GradientSync
 from monarch_titan.training.rank_adapter import RankAdapter
 from monarch_titan.training.trainer import MonarchTrainer, rank_of
 from tests.support.in_trainers.own_callback import HOOKS
@@ -166,13 +166,13 @@ def test_shards_of_the_validation_follow_the_quorum(run):
 
 def test_fixed_global_batch_of_a_model_without_tokens_counts_micro_batches(run, monkeypatch):
     sizes = []
-    after_backward = TrainLoop.after_backward
+    after_backward = GradientSync.after_backward
 
-    def note_size(loop, tokens, *arguments, **keywords):
+    def note_size(sync, tokens, request):
         sizes.append(tokens)
-        after_backward(loop, tokens, *arguments, **keywords)
+        return after_backward(sync, tokens, request)
 
-    monkeypatch.setattr(TrainLoop, "after_backward", note_size)
+    monkeypatch.setattr(GradientSync, "after_backward", note_size)
     monkeypatch.setattr(RankAdapter, "loss_tokens", property(lambda _: None, lambda *_: None), raising=False)
     run.before(step=1, replica=1, do=kill_for(outer_steps=1))
     run.train(SYNCHRONOUS, "monarch.global_batch=fixed", "training.steps=2")
@@ -198,7 +198,7 @@ def test_only_a_users_own_step_keeps_a_copy_from_overlapping_it(run, monkeypatch
 
     monkeypatch.setattr(owner, method, patched)
     run.train("training.steps=1")
-    assert rank_of(run.replicas[0].trainer).membership.writer._overlaps == (method == "close")
+    assert rank_of(run.replicas[0].trainer).loop.writer._overlaps == (method == "close")
 
 
 def test_request_of_another_rank_is_sent_to_the_peers(run, monkeypatch):

@@ -77,7 +77,9 @@ class TextAdapter(bases.Adapter):
 def validated(path, rank):
     """Return the labels of each of a rank's batches in a validation, and the replica's count of tokens."""
     options: Any = SimpleNamespace(pp=1, tp=1, cp=1, validation_steps=-1, validation_data=None)
-    validations = ValidationBatches(TextAdapter(SimpleNamespace(), is_plain=False), options, CPU, has_tokens=True)
+    validations = ValidationBatches(
+        TextAdapter(SimpleNamespace(), is_plain=False), options, CPU, tuple, has_tokens=True
+    )
     loader = LocalTextDataLoader.Config(dataset_path=str(path))
     setattr(loader, "infinite" if hasattr(loader, "infinite") else "repeat", False)
     sizes = {"seq_len": 8, "local_batch_size": 2, "max_context_length": 8, "num_tokens_per_microbatch": 16}

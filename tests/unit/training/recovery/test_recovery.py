@@ -103,7 +103,7 @@ def test_replica_enters_the_window_of_a_running_peer_and_keeps_up_with_it(run, m
     expected.outer_step(7)
     run.assert_weights(expected.windows(steps=2))
     assert run.events(SourceUsed, "source", "peer", "step") == [("peer", 0, 3)]
-    assert not rank_of(run.replicas[1].trainer).membership.recovery.following
+    assert not rank_of(run.replicas[1].trainer).loop.recovery.following
 
 
 def test_sum_that_all_lose_is_repeated_without_a_trace(run):
@@ -154,7 +154,7 @@ def test_replica_whose_global_parameters_have_changed_is_restarted(run):
     run.before(
         step=6,
         replica=1,
-        do=lambda replica: rank_of(replica.trainer).membership.sync.fragments[0].state.globals[0].add_(1e-3),
+        do=lambda replica: rank_of(replica.trainer).loop.sync.fragments[0].state.globals[0].add_(1e-3),
     )
     run.train()
     run.assert_weights(without_replica_1_in_the_second_window())
@@ -170,7 +170,7 @@ def test_exact_comparison_finds_swapped_values_before_they_commit(run, swapped):
         if is_synchronous:
             tensor = next(replica.trainer.model_parts[0].parameters()).detach()
         else:
-            (fragment,) = rank_of(replica.trainer).membership.sync.fragments
+            (fragment,) = rank_of(replica.trainer).loop.sync.fragments
             tensor = fragment.state.moments()[0] if swapped == "momentum" else fragment.state.globals[0]
         values = tensor.view(-1)
         first, second = values.topk(2).indices.tolist()  # they are too close for the guard
@@ -241,7 +241,7 @@ def test_optimizer_step_waits_for_the_copy_that_overlaps_its_forward_pass(run):
     pending = []
 
     def note_pending(replica):
-        pending.append(len(rank_of(replica.trainer).membership.writer._read))
+        pending.append(len(rank_of(replica.trainer).loop.writer._read))
 
     def watch_optimizer(replica):
         replica.optimizer.register_step_pre_hook(lambda *_: note_pending(replica))
