@@ -185,7 +185,7 @@ class DiLoCo(PeerSync):
         self.fragments = [Fragment(state) for state in self._states]
         self._orthogonalizers: dict[Fragment, Orthogonalizer] = {}
         if config.outer_optimizer.orthogonalize:
-            matrices = block_matrices(model_parts)
+            matrices = block_matrices(model_parts, frozen=True)  # a user's code may unfreeze them
             for fragment, group in zip(self.fragments, groups, strict=True):
                 self._orthogonalizers[fragment] = Orthogonalizer(
                     group, matrices, config.outer_optimizer.orthogonal_gain

@@ -69,7 +69,7 @@ class SummedEdits:
     def unsent(self, *, is_applied: bool) -> set[str]:
         """Return the edited parameters that keep their local values until a later outer step.
 
-        An edit during the delay is in no sum yet. But code that edits at every step would keep its parameter from ever
-        getting the peers' updates, so one that the sum has an edit of takes the mean.
+        A parameter that was edited during the delay keeps its value, unless this sum already has an edit of it.
+        Otherwise one that is edited at every step would never receive the peers' updates.
         """
         return (self._edits.names() - self.edited) | (set() if is_applied else self.sent)

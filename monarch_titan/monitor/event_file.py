@@ -15,8 +15,6 @@ from monarch_titan.runtime import shared_files
 BLOCK = 8 * 2**20
 """Bytes per read."""
 
-"""Room for the last line."""
-
 MERGE_BYTES = BLOCK // 2
 """Step events are merged in reads larger than this."""
 

@@ -106,7 +106,7 @@ class Requests:
             self._pending = GlobalRequest()
         self._has_finished |= agreed.finishes
         if agreed.saves:
-            self._clock.save_here()
+            self._clock.save_step = self._clock.step
         if agreed.ends:
             self._clock.end_here(interrupted=agreed.interrupts)
         if agreed.lr_factor:

@@ -1,7 +1,8 @@
 """A rank's place in time: its step and its last step.
 
-TorchTitan adds 1 to the step before it trains, and a loaded state brings its own step. Only this module moves the step
-in any other way, and it moves the learning-rate schedule with it.
+During ``train_step``, the step includes the one in progress: TorchTitan 0.3 adds 1 first, and on later releases the
+adapter's ``counting_step`` does. A loaded state brings its own step. Only this module moves the step in any other way,
+and it moves the learning-rate schedule with it.
 """
 
 from __future__ import annotations
@@ -19,14 +20,8 @@ from monarch_titan.titan.stepping.optimizers import rewind_schedules, scale_lear
 class StepCounter(Protocol):
     """The two attributes of TorchTitan's trainer that count its steps."""
 
-    @property
-    def step(self) -> int: ...
-
-    @step.setter
-    def step(self, step: int) -> None: ...
-
-    @property
-    def lr_schedulers(self) -> Any: ...
+    step: int
+    lr_schedulers: Any
 
 
 class StepClock:
@@ -40,8 +35,10 @@ class StepClock:
         self._counter = counter
         self._options = options
         self._on_skip = on_skip
-        self._before_skip: Callable[[], None] = lambda: None
+        self.before_skip: Callable[[], None] = lambda: None
+        """Runs at each step number that ``skip`` leaves."""
         self.hides_stop = False
+        """Whether ``training.steps`` keeps its value at an interruption, as under torchrun."""
         self._hidden_end: int | None = None
         self.schedule_steps = 0
         """Length of the learning-rate schedule. An early end does not change it."""
@@ -71,10 +68,6 @@ class StepClock:
         """Fix the span of the schedule. Call it once the trainer is built."""
         self.schedule_start = schedule_start
         self.schedule_steps = self._options.schedule_steps or self.last_step
-
-    def call_before_skips(self, action: Callable[[], None]) -> None:
-        """Run an action at each step number that ``skip`` leaves."""
-        self._before_skip = action
 
     def parts(self) -> list[StatePart]:
         """Return the clock's part of the state. The step itself is in TorchTitan's state."""
@@ -119,15 +112,11 @@ class StepClock:
         return self.went_back or self.step < self.highest
 
     def begin_step(self) -> None:
-        """Note that a step begins, which TorchTitan has counted."""
+        """Note that a step begins. The counter already includes it."""
         self.committed = self.went_back = False
 
-    def take_back_step(self) -> None:
-        """Return to the step before the one in progress, which has not changed the parameters."""
-        self._counter.step -= 1
-
     def move_to(self, step: int) -> None:
-        """Correct a step that a user's code has counted. The schedule stays."""
+        """Correct the count, as for a step that has not changed the parameters. The schedule stays."""
         self._counter.step = step
 
     def pass_step(self) -> None:
@@ -147,7 +136,7 @@ class StepClock:
             self._on_skip()
         for _ in range(steps):
             if on_all_ranks:
-                self._before_skip()
+                self.before_skip()
             self._counter.step += 1
             self.pass_step()
 
@@ -172,10 +161,6 @@ class StepClock:
         """Whether the only steps left are those that make up for missed ones."""
         return not self.ends_here and 0 < self.last_step - self.step <= self.added_steps
 
-    def hide_stops(self) -> None:
-        """Let ``training.steps`` keep its value at an interruption, as under torchrun."""
-        self.hides_stop = True
-
     def end_at(self, step: int, *, interrupted: bool) -> None:
         """Set the last step of this start, and ``interrupted``."""
         self.ends_here = True
@@ -196,7 +181,7 @@ class StepClock:
         except exhausted:
             if self.step == 1:
                 raise
-            self.take_back_step()
+            self.move_to(self.step - 1)
             self.end_here(interrupted=False)
 
     def end_without_commit(self) -> None:
@@ -235,9 +220,6 @@ class StepClock:
         self.save_step = None  # that number comes again, with other weights
         self._counter.step -= steps
         rewind_schedules(self._counter.lr_schedulers, steps)
-
-    def save_here(self) -> None:
-        self.save_step = self.step
 
     def set_lr_factor(self, factor: float) -> None:
         """Scale the learning-rate schedule by ``factor``, which replaces any earlier one."""

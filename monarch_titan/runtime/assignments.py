@@ -40,6 +40,6 @@ def replaced(owner: Any, **values: Any) -> Generator[None]:
     try:
         yield
     finally:
-        for name in values:
+        for name in values.keys() - before.keys():
             del vars(owner)[name]
         vars(owner).update(before)

@@ -1,22 +1,28 @@
 """What the ranks of a start tell each other about Python files that are not, or no longer, those of its beginning.
 
-A file that a rank itself writes is imported as it is. One that the controller has not seen is imported as the first
-rank has found it.
+A file that the user's code generates is imported as it is. One that the controller has not seen is imported as the
+first rank has found it.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import os
+import subprocess
 import sys
+import time
 import traceback
 import uuid
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
 from monarch_titan.runtime import shared_files
+
+CLOCK_SECONDS = 0.05
+"""A file's time lags behind the clock by a tick of the kernel."""
 
 _STANDARD_LIBRARY = os.path.dirname(os.__file__)
 _THIS_PACKAGE = f"{Path(__file__).parents[1]}{os.sep}"
@@ -41,14 +47,17 @@ class LateSources:
         """Those of ``_imported`` that this process has written since, for a reload of its own."""
 
     def watch(self) -> None:
-        """From now on, note the Python files that this process writes."""
+        """From now on, note the Python files that this process writes, or a program that the user's code runs."""
         sys.addaudithook(self._on_event)
+        subprocess.Popen.__init__ = self._timed(subprocess.Popen.__init__, of_process=True)
+        subprocess.Popen.wait = self._timed(subprocess.Popen.wait, of_process=True)
+        os.system = self._timed(os.system, of_process=False)
 
     def note_import(self, file: str) -> None:
         self._imported.add(file)
 
     def is_generated(self, file: str) -> bool:
-        """Return whether a rank has written a file."""
+        """Return whether a rank has written a file, itself or through a program."""
         return file in self._rewritten or f"{_name(file)}.written" in shared_files.names_in(self._folder)
 
     def first_copy(self, file: str) -> bytes | None:
@@ -76,13 +85,31 @@ class LateSources:
         else:
             return
         if str(target).endswith(".py"):
-            file = os.path.realpath(target)
-            if file in self._imported:  # the peers run it as it was, and so must a replica that restarts
-                self._rewritten.add(file)
-            elif file in self._users_files or self._is_called_by_user():  # a compiler writes thousands of others
-                with contextlib.suppress(OSError):
-                    self._folder.mkdir(exist_ok=True)
-                    (self._folder / f"{_name(file)}.written").touch()
+            self._note_write(os.path.realpath(target))
+
+    def _note_write(self, file: str) -> None:
+        if file in self._imported:  # the peers run it as it was, and so must a replica that restarts
+            self._rewritten.add(file)
+        elif file in self._users_files or self._is_called_by_user():  # a compiler writes thousands of others
+            with contextlib.suppress(OSError):
+                self._folder.mkdir(exist_ok=True)
+                (self._folder / f"{_name(file)}.written").touch()
+
+    def _timed(self, call: Callable[..., Any], *, of_process: bool) -> Any:
+        """Wrap a call that starts a program, or waits for it, to note the files that have changed since its start."""
+
+        @functools.wraps(call)
+        def timed(*arguments: Any, **keywords: Any) -> Any:
+            began = vars(arguments[0]).setdefault("began_at", time.time()) if of_process else time.time()
+            result = call(*arguments, **keywords)
+            for file in tuple(self._users_files) if self._is_called_by_user() else ():
+                with contextlib.suppress(OSError):  # it has been deleted
+                    if os.path.getmtime(file) >= began - CLOCK_SECONDS:
+                        self._note_write(file)
+            return result
+
+        timed.__module__ = call.__module__ if of_process else "os"  # where pickle finds it
+        return timed
 
     def _is_called_by_user(self) -> bool:
         """Return whether the nearest caller, other than Python's own modules and the import of sources, is the user."""

@@ -315,7 +315,7 @@ class GradientSync(PeerSync):
             yield result
 
     def end_without_commit(self) -> None:
-        self._clock.take_back_step()
+        self._clock.move_to(self._clock.step - 1)
         self._batches.rejoin()
 
     @property

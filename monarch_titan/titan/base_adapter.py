@@ -68,6 +68,7 @@ class BaseAdapter:
     tokenizer = forwarded("trainer.tokenizer")
     validator = forwarded("trainer.validator")
 
+    options: TitanOptions
     step: int
     lr_schedulers: Any
     parallel_dims: Any

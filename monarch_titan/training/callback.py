@@ -61,7 +61,7 @@ class Callback:
     def on_end(self) -> None:
         """Called on every rank after the last step.
 
-        The run fails if a replica misses it that was not given up earlier. The same command then repeats it in all.
+        The run fails unless every remaining replica completes it. Repeating the command calls it in all replicas.
         """
 
     def on_failure(self, failure: ReplicaFailed) -> None:
@@ -82,7 +82,7 @@ class Callback:
         adapter_of(self.trainer).log(**values)
 
     def end_all(self) -> None:
-        """End all replicas after the next outer step, with a final checkpoint. The same command does not train on."""
+        """End all replicas after the next outer step, with a final checkpoint. The run then counts as finished."""
         logger.info("%s ends the run", type(self).__name__)
         adapter_of(self.trainer).requests.add(ends=True, finishes=True)
 

@@ -14,7 +14,7 @@ from monarch_titan.rank.progress import ProgressTracker, TimeCategory
 from monarch_titan.rank.state_parts import StatePart, StateScope, attribute
 from monarch_titan.rank.step_clock import StepClock
 from monarch_titan.training.callback import Callback
-from monarch_titan.training.callbacks import build_callbacks, call, options
+from monarch_titan.training.callbacks import build_callbacks, call
 from monarch_titan.training.recovery import pickles
 from monarch_titan.training.recovery.loaded_state import loading_again
 
@@ -40,8 +40,7 @@ class CallbackRunner:
         self._after_untrained: Callable[[str], None] = lambda _: None
         self._trained_step = 0
         self._callbacks = build_callbacks(config, config.callbacks)
-        self.configured = {path: options(config, path) for path in self._callbacks}
-        """The import path of each callback -> its options."""
+        self.has_any = bool(self._callbacks)
         for callback in self._callbacks.values():
             callback.trainer = trainer
         self._overridden = {
@@ -143,7 +142,7 @@ class CallbackRunner:
         if self._trained_step == self._clock.step or not self._overridden["on_step"]:
             self._call_watched("on_step")
             return
-        # A hook may divide by the number of this step's activations. After a restart, it would fail at the next skip.
+        # A skipped step has no forward pass, so a hook that needs activations may raise. A restart would not help.
         errors = [""]
         with self._running():
             for path, callback in self._callbacks.items():

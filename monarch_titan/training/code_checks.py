@@ -71,6 +71,7 @@ UNFROZEN = (
     "has unfrozen {}, which is in no optimizer because it was built frozen: build it unfrozen and freeze it in "
     "on_setup, or set fault_tolerance.sync_frozen_parameters = true if a further optimizer trains it"
 )
+FROZEN_IN_GRAPH = "has changed requires_grad of {}, which a CUDA graph ignores: set training.disable_cuda_graphs = true"
 GROWN_OPTIMIZER = (
     "has added a parameter to an optimizer, whose state a restarted replica could not load: add it before the "
     "checkpoint is loaded, and freeze it until it is to be trained"
@@ -131,16 +132,8 @@ class CodeChecks:
         """Let the controller compare a batch's fingerprint with those of the peers, and of earlier attempts."""
         context = self._context
         if context is not None and context.rank == 0 and found:
-            context.report(
-                BatchRead(
-                    **context.ids(),
-                    shard=shard,
-                    number=number,
-                    fingerprint=found,
-                    loader=loader,
-                    is_users=is_users,
-                )
-            )
+            read = {"shard": shard, "number": number, "fingerprint": found, "loader": loader, "is_users": is_users}
+            context.report(BatchRead(**context.ids(), **read))
 
 
 def fingerprint(batch: Any) -> int:

@@ -103,7 +103,7 @@ class BaseLoop:
         return wanted
 
     def step(self, train_step: TrainStep, batches: Iterator[Any]) -> None:
-        """Take the step that TorchTitan has counted."""
+        """Take a step, which the counter already includes."""
         with self.clock.until_data_ends(bases.Trainer.DataExhausted), self._passes():
             train_step(batches)
         self._run_callbacks()
@@ -121,7 +121,7 @@ class BaseLoop:
             yield
 
     def _run_callbacks(self) -> None:
-        if not self.callbacks.configured:
+        if not self.callbacks.has_any:
             return
         self.callbacks.follow(self._outer_step)
         if not self.has_peers:  # no outer step would apply their request
@@ -188,7 +188,7 @@ class TrainLoop(BaseLoop):
         sync = self.sync
         outer_step = sync.outer_step if self.has_peers else self._outer_step or 0
         self.callbacks.start(outer_step, sync.edits.watching, self._after_untrained_step)
-        self.clock.call_before_skips(self._before_skip)
+        self.clock.before_skip = self._before_skip
         self._recover()
         # A user's loop may draw a batch before it loads, and the state is recovered by then. In a run that continues,
         # torchrun's load would take that batch back, and so must ours, or it is lost. In a new run, the load brings the
@@ -213,6 +213,7 @@ class TrainLoop(BaseLoop):
         # negated so that it differs from the steps.
         self.randomness.begin(context.replica, -context.attempt if sync.needs_peer_state else self.clock.step)
         sync.edits.watch(bool(self.code.methods))  # a user's trainer may edit the weights at any time
+        self.user_state.freezing.hold()  # the lines of a user's loop after its load belong to the set-up
 
     def _recover(self) -> None:
         """Get the state to train from, and take the outer step that it is due for.
@@ -251,6 +252,7 @@ class TrainLoop(BaseLoop):
 
     def _between_steps(self, *, wanted: bool) -> bool:
         """Start the save and the snapshots that are due. Replicas with peers end together, at their next outer step."""
+        self.user_state.freezing.release(ends_set_up=True)
         if self.stepped and self.checkpoints is not None:
             self.checkpoints.save_if_skipped()
         if not self.clock.at_end:
@@ -267,7 +269,7 @@ class TrainLoop(BaseLoop):
     # A step -----------------------------------------------------------------------------------------------------------
 
     def step(self, train_step: TrainStep, batches: Iterator[Any]) -> None:
-        """Take the inner step that TorchTitan has counted, the outer step if it completes a window, and the hooks."""
+        """Take an inner step, the outer step if it completes a window, and the hooks."""
         with self._in_window():
             with self.clock.until_data_ends(bases.Trainer.DataExhausted):
                 self._train(functools.partial(self._inner_step, train_step), batches)
@@ -286,8 +288,9 @@ class TrainLoop(BaseLoop):
             self._end_first_step()
         self.user_state.registered.adopt(last_chance=True)  # a checkpoint's values would be out of date by now
 
-    def step_to_end(self) -> None:
-        """After a user's loop has returned, take a step without data, whose outer step tells the peers of the end."""
+    def steps_to_end(self, finished_step: int) -> None:
+        """After a user's loop has returned, take steps without data until the peers have heard of the end, and save."""
+        clock = self.clock
 
         def without_data(_: Iterator[Any]) -> None:
             # Usually we pretend that the data has ended, which leads to a last outer step. But if the loop has returned
@@ -295,14 +298,18 @@ class TrainLoop(BaseLoop):
             if not self.sync.window or self.sync.has_local_steps:
                 raise bases.Trainer.DataExhausted
             self.context.idle = True
-            self.clock.pass_step()
+            clock.pass_step()
 
-        with self._in_window():
-            with self.clock.until_data_ends(bases.Trainer.DataExhausted):
-                self._train(without_data, iter(()))
-                self._count_step()
-                self._end_window_now()
-            self._outer_steps(after_step=True)
+        clock.move_to(finished_step)
+        while not clock.at_end:
+            clock.move_to(clock.step + self.adapter.loop_step_increment)
+            with self.adapter.counting_step(), self._in_window():
+                with clock.until_data_ends(bases.Trainer.DataExhausted):
+                    self._train(without_data, iter(()))
+                    self._count_step()
+                    self._end_window_now()
+                self._outer_steps(after_step=True)
+        self.save_checkpoint()
 
     @contextlib.contextmanager
     def _in_window(self) -> Generator[None]:
@@ -330,7 +337,7 @@ class TrainLoop(BaseLoop):
             self.writer.wait()  # the step may have had no optimizer step
 
     def _inner_step(self, train_step: TrainStep, batches: Iterator[Any]) -> None:
-        """Run TorchTitan's or a user's ``train_step``, which calls ``after_backward`` before its update."""
+        """Run TorchTitan's or a user's ``train_step``. ``TrainLoopHooks.note_gradients`` calls ``after_backward``."""
         shard, numbers = self.data.next_batches(1)
         try:
             with self.size.accumulating(), self._passes(shard, numbers.start):
@@ -347,8 +354,7 @@ class TrainLoop(BaseLoop):
     def after_backward(self) -> None:
         """Measure or average the complete gradients of a step, and prepare for the optimizer."""
         self.one_pass.report_step(is_idle=self.context.idle)
-        syncs_frozen = self.adapter.config.fault_tolerance.sync_frozen_parameters
-        if self.has_peers and (reason := self.user_state.freezing.refusal(syncs_frozen=syncs_frozen)):
+        if reason := self.user_state.freezing.refusal(has_peers=self.has_peers):
             self.checks.refuse_without_loss("your code", reason)
         tokens = self._tokens()
         if not self.context.idle:
@@ -464,7 +470,7 @@ class TrainLoop(BaseLoop):
     # A user's code between steps --------------------------------------------------------------------------------------
 
     def _follow_window(self, *, begins: bool = False) -> None:
-        """Keep the user's state of an outer step, before the hooks that follow it, or return to that state."""
+        """Copy the user's state after a commit, before the callbacks. Restore it if a window with edits was dropped."""
         if not self.sync.edits.are_possible:
             return
         if self.clock.went_back and self.clock.lost_edits:
@@ -474,7 +480,7 @@ class TrainLoop(BaseLoop):
 
     def _before_skip(self) -> None:
         """Run the callbacks at a step number that this replica leaves, as its peers have done after that step."""
-        if self.callbacks.configured:
+        if self.callbacks.has_any:
             with self.context.progress.waiting(TrainingPhase.PAUSE, TimeCategory.USER_CODE):
                 self.user_state.begin_callbacks()  # a replica that has just returned catches up before its first step
                 self.callbacks.follow_step()

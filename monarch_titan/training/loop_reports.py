@@ -21,7 +21,7 @@ from monarch_titan.training.recovery.trainer_state import optimizer_tensors
 
 @dataclass
 class LoopReports:
-    """Reads the owners of each figure. Only rank 0 reports those that are the same on all ranks."""
+    """Builds the loop's reports. Only rank 0 sends those that are the same on all ranks."""
 
     context: ReplicaContext
     monarch: Monarch
@@ -37,7 +37,7 @@ class LoopReports:
         """Seconds of training up to the last committed outer step."""
 
     def loaded(self) -> None:
-        """Report the batches that a state has which is the run's own, and no peer's."""
+        """Report the loaded state's committed batches, unless this replica will heal from a peer."""
         if self.context.rank == 0 and not self.context.sources.heals:
             loaded = {"step": self.clock.step, "committed": self.data.committed_batches}
             self.context.report(BatchesLoaded(**self.context.ids(), **loaded))

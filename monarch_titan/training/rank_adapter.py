@@ -150,7 +150,7 @@ class RankAdapter(bases.Adapter):
         # A stop at step 400 usually sets ``training.steps`` to 400. Code that was written for torchrun, in a trainer or
         # in a checkpointer, would then take that step for the last one, and may publish its model as the final one.
         if not self.code.extends_ours and not (self.code.is_stock and is_stock(type(self.checkpointer))):
-            self.clock.hide_stops()
+            self.clock.hides_stop = True
         self.callbacks = CallbackRunner(config.monarch, self.clock, self.trainer)
         if (context := self.context) is not None:
             if self.replica_checkpoints is not None:

@@ -34,7 +34,7 @@ class UserState:
         self.registered = RegisteredStates(adapter.registered_states(), known, restored)
         self._holders = callbacks.with_state() | ({"": adapter.train_state()} if "state_dict" in code.methods else {})
         self.window_start = WindowStart(self._holders, others=("step", "ntokens_seen"))
-        self.freezing = Freezing(adapter.model_parts, adapter.optimizers, callbacks.configured)
+        self.freezing = Freezing(adapter)
 
     @property
     def has_own_objects(self) -> bool:
@@ -62,8 +62,9 @@ class UserState:
     def begin_callbacks(self) -> None:
         """Call ``on_begin``, once. The saved state wins over what it sets."""
         if not self._callbacks.has_begun:
-            with self.freezing.kept():
-                self._callbacks.begin(self.registered.keeping)
+            self.freezing.hold()
+            self._callbacks.begin(self.registered.keeping)
+            self.freezing.release(ends_set_up=False)
             self.restore_new_objects()
 
     def restore_new_objects(self) -> None:

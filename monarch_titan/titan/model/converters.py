@@ -14,8 +14,7 @@ from monarch_titan.options.given import SourcedValue, with_source
 from monarch_titan.options.overlay import apply
 
 AUTO_FILTER = "auto_filter_small_kn"
-"""Leaves out the small layers. On TorchTitan 0.3, it leaves out all."""
-"""The entry of ``filter_fqns`` that stands for all layers that are too small to gain from FP8."""
+"""The entry of ``filter_fqns`` that leaves out the layers too small for FP8. On TorchTitan 0.3, it leaves out all."""
 
 ENABLE = "enable"
 """The only key that this package adds to a converter's table. False disables the converter but keeps its settings."""

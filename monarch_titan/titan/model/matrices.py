@@ -24,8 +24,8 @@ EPSILON = 1e-7
 
 
 def is_matrix(name: str, parameter: torch.Tensor) -> bool:
-    """Return whether a parameter is a trained matrix of a block, or a stack of them, such as the experts'."""
-    return parameter.requires_grad and parameter.ndim > 1 and bool(BLOCK.match(name)) and not OTHERS.search(name)
+    """Return whether a parameter is a matrix of a block, or a stack of them, such as the experts'."""
+    return parameter.ndim > 1 and bool(BLOCK.match(name)) and not OTHERS.search(name)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -48,14 +48,15 @@ class FusedLayout:
         return [(turns * rows, self.columns) for rows in self.rows]
 
 
-def block_matrices(model_parts: Iterable[torch.nn.Module]) -> dict[str, FusedLayout | None]:
-    """Map the canonical name of each parameter that ``is_matrix`` to its layout, if it is fused."""
+def block_matrices(model_parts: Iterable[torch.nn.Module], *, frozen: bool = False) -> dict[str, FusedLayout | None]:
+    """Map the canonical name of each trained, or also ``frozen``, matrix of a block to its layout, if it is fused."""
     from torchtitan.components.checkpointer.utils import canonical_fqn
 
     found: dict[str, FusedLayout | None] = {}
     for model in model_parts:
         qkv = fused_qkv([model])
-        matrices = ((canonical_fqn(name), each) for name, each in model.named_parameters() if is_matrix(name, each))
+        named = ((name, each) for name, each in model.named_parameters() if frozen or each.requires_grad)
+        matrices = ((canonical_fqn(name), each) for name, each in named if is_matrix(name, each))
         found |= {name: qkv.get(name) or _fused_gate(name, each) for name, each in matrices}
     return found
 

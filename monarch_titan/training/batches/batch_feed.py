@@ -9,12 +9,13 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
 from monarch_titan import upstream
 from monarch_titan.rank.progress import ProgressTracker
+from monarch_titan.runtime.assignments import replaced
 from monarch_titan.titan import bases
 
 
@@ -146,15 +147,9 @@ class BatchFeed:
         """Draw from ``source`` from now on, or else from the trainer's dataloader."""
         self._source = source
 
-    @contextlib.contextmanager
-    def drawing_from(self, source: Iterator[Any]) -> Generator[None]:
+    def drawing_from(self, source: Iterator[Any]) -> contextlib.AbstractContextManager[None]:
         """Draw from the batches of one step during a block."""
-        before = self._source
-        self._source = source
-        try:
-            yield
-        finally:
-            self._source = before
+        return replaced(self, _source=source)
 
 
 def _until_exhausted(loader: Any) -> Iterator[Any]:

@@ -25,9 +25,7 @@ from monarch_titan.rank.context import ReplicaContext
 from monarch_titan.rank.state_parts import StatePart, StateScope, attribute
 from monarch_titan.rank.tensors import from_all_ranks, rank_count
 from monarch_titan.runtime.assignments import replaced
-from monarch_titan.titan import bases, installed
-from monarch_titan.titan.base_adapter import BaseAdapter
-from monarch_titan.titan.contract import TitanOptions
+from monarch_titan.titan import bases
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.batches.data_shards import LockstepConfig, WrappedConfig
 from monarch_titan.training.code_checks import CodeChecks
@@ -56,7 +54,6 @@ class Validations:
         self._has_read = False
         """Whether any validation of the run has read its data."""
         self._batches: ValidationBatches | None = None
-        options = installed.titan_options(adapter.config)
         validator = adapter.validator
         is_users = "validate" in users_methods(type(validator))
         if is_users:  # it may read its batches where we cannot see them
@@ -65,12 +62,12 @@ class Validations:
             return
         if manager is not None:
             validator.dl_config = QuorumShardedConfig(validator.dl_config, manager)
-        if is_users and options.validation_steps == -1:
+        if is_users and adapter.options.validation_steps == -1:
             validator.dl_config = LockstepConfig(validator.dl_config, adapter.device)
         loops = (base for base in type(validator).__mro__ if "validate" in vars(base))
         if (loop := next((each for each in loops if has_released_name(each.__module__)), None)) is not None:
             has_tokens = loop.__module__.startswith("torchtitan.components.")
-            self._batches = ValidationBatches(adapter, options, adapter.device, self._renew, has_tokens=has_tokens)
+            self._batches = ValidationBatches(adapter, self._renew, has_tokens=has_tokens)
             _observe(loop)
             setattr(validator, AROUND_LOOP, functools.partial(self._run, self._batches))
 
@@ -148,19 +145,10 @@ class ValidationBatches:
         has_tokens: whether the validator takes a mean over the labels of its batches.
     """
 
-    def __init__(
-        self,
-        adapter: BaseAdapter,
-        options: TitanOptions,
-        device: torch.device,
-        on_pass: Callable[[], None],
-        *,
-        has_tokens: bool,
-    ) -> None:
+    def __init__(self, adapter: bases.Adapter, on_pass: Callable[[], None], *, has_tokens: bool) -> None:
         self._on_pass = on_pass
         self._adapter = adapter
-        self._options = options
-        self._device = device
+        self._options = options = adapter.options
         self._has_tokens = has_tokens
         self._pads = has_tokens and adapter.loss_ignores_padding(options.validation_data)
         self._pass_batches = adapter.step_batches() // adapter.gradient_accumulation_steps if options.pp > 1 else 1
@@ -230,7 +218,7 @@ class ValidationBatches:
         tokens = sum(map(self._adapter.count_loss_tokens, batches)) if self._has_tokens else 0
         sums = torch.tensor([bool(failure), bool(batches), tokens])
         if rank_count() > 1:  # the validator waits for the device here anyway, when it copies the batch
-            dist.all_reduce(sums := sums.to(self._device))
+            dist.all_reduce(sums := sums.to(self._adapter.device))
         failures, readers, tokens = sums.tolist()
         if failures:
             raise NotValidated(next(filter(None, from_all_ranks(failure))))

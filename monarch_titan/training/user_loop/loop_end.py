@@ -41,16 +41,10 @@ class EarlyEnd:
     def _end_with_peers(self, *, interrupts: bool) -> None:
         """Ask all replicas to save and end, and go on to the outer step in which they hear of that."""
         loop = self.loop
-        clock = loop.clock
         loop.requests.add(ends=True, interrupts=interrupts)
         if loop.sync.averages_gradients:  # the outer step needs gradients
             self._take_further_step()
-        clock.move_to(self.finished_step())
-        while not clock.at_end:
-            clock.move_to(clock.step + loop.adapter.loop_step_increment)
-            with loop.adapter.counting_step():
-                loop.step_to_end()
-        loop.save_checkpoint()
+        loop.steps_to_end(self.finished_step())
 
     def _take_further_step(self) -> None:
         last = self.finished_step()

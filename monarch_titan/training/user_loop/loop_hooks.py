@@ -1,7 +1,8 @@
 """Takes the calls of a trainer's loop, and passes them on to ``training.loop`` in the order of TorchTitan's loop.
 
 That order is: load, ``should_continue_training``, count the step, ``train_step`` with its batches and its gradients,
-save. A user's loop or step may leave out a call. The next call then makes up for it, which ``Phase`` tells.
+save. A user's loop or step may leave out a call. ``Phase`` records how far the loop has come, so that the next call
+can do the omitted work. Stock trainers pass through here too: ``_called_by_loop``, ``take``, ``note_gradients``.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import torch
 
 from monarch_titan.installation.stock import is_running, names_in
 from monarch_titan.rank.tensors import local, persistent_buffers
+from monarch_titan.runtime.assignments import replaced
 from monarch_titan.runtime.timeouts import FAILING_SAVE_SECONDS
 from monarch_titan.titan import bases, installed
 from monarch_titan.training import assembly, code_checks
@@ -103,14 +105,8 @@ class TrainLoopHooks:
     def _base_loop(self) -> BaseLoop:
         return assembly.base_loop(self._rank)
 
-    @contextlib.contextmanager
-    def _in(self, phase: Phase) -> Generator[None]:
-        before = self._phase
-        self._phase = phase
-        try:
-            yield
-        finally:
-            self._phase = before
+    def _in(self, phase: Phase) -> contextlib.AbstractContextManager[None]:
+        return replaced(self, _phase=phase)
 
     # The loop --------------------------------------------------------------------------------------------------------
 
@@ -266,7 +262,7 @@ class TrainLoopHooks:
         if self._phase in Phase.STEP or not rank.is_built:
             return train_step(*arguments, **keywords)
         is_replica = rank.context is not None and self._thread is not None
-        # A loop may ask at its bottom, so only its second step shows that it never does.
+        # A loop may call should_continue_training after its step, so only the second step shows that it never does.
         if is_replica and rank.shares_shards and self._steps_begun and not self._questions:
             rank.checks.refuse("train", code_checks.NEVER_ASKS)
         if is_replica and not self._prepare_next_step():
@@ -282,7 +278,8 @@ class TrainLoopHooks:
             if is_replica and self._steps_begun == taken:
                 self.take(lambda: None)
             self._finished_step = rank.step
-        self._phase = Phase.BETWEEN_STEPS
+        if self._thread is not None and self._phase not in Phase.ENDED:  # a step may precede or follow ``train``
+            self._phase = Phase.BETWEEN_STEPS
         self._batches.note_step_end()
         self._updates.note_step_end()
         if not taken and is_replica:
@@ -338,7 +335,7 @@ class TrainLoopHooks:
         results = [None]
 
         def inner_step(batches: Iterator[Any]) -> None:
-            with self.feed.drawing_from(batches), self._inner_step(is_users=is_users):
+            with self.feed.drawing_from(batches), self._checking_step(is_users=is_users):
                 results.append(train_step())
 
         try:
@@ -349,7 +346,7 @@ class TrainLoopHooks:
         return results[-1]
 
     @contextlib.contextmanager
-    def _inner_step(self, *, is_users: bool) -> Generator[None]:
+    def _checking_step(self, *, is_users: bool) -> Generator[None]:
         """Enclose the passes and the update, and check afterwards that replicas can follow them."""
         rank = self._rank
         step = rank.step

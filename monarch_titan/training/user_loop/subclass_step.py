@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 from monarch_titan.rank.state_parts import StatePart, StateScope
@@ -29,27 +30,19 @@ class _TakenInside(BaseException):
         self.error = error
 
 
+@dataclass
 class SubclassStep:
-    """Runs that method.
+    """Runs that method."""
 
-    Args:
-        take: takes a step with a function as its inner step.
-        leave_inner_step: notes that the code which runs next is no inner step after all.
-        keep_state: copies the trainer's state, and returns the function that puts it back.
-    """
-
-    def __init__(
-        self,
-        take: Callable[[Callable[[], Any]], Any],
-        leave_inner_step: Callable[[], None],
-        keep_state: Callable[[], Callable[[], None]],
-    ) -> None:
-        self._take = take
-        self._leave_inner_step = leave_inner_step
-        self._keep_state = keep_state
-        self._calls_super = False
-        self._at_super: Callable[[], None] | None = None
-        """Set while the method runs as the inner step: what to do first if it calls ours."""
+    take: Callable[[Callable[[], Any]], Any]
+    """Takes a step with a function as its inner step."""
+    leave_inner_step: Callable[[], None]
+    """Notes that the code which runs next is no inner step after all."""
+    keep_state: Callable[[], Callable[[], None]]
+    """Copies the trainer's state, and returns the function that puts it back."""
+    _calls_super: bool = False
+    _at_super: Callable[[], None] | None = None
+    """Set while the method runs as the inner step: what to do first if it calls ours."""
 
     def parts(self) -> list[StatePart]:
         """Return its part of the state.
@@ -67,7 +60,7 @@ class SubclassStep:
         if self._calls_super:
             return train_step()
         try:
-            return self._take(functools.partial(self._watch_for_super, train_step))
+            return self.take(functools.partial(self._watch_for_super, train_step))
         except _TakenInside as taken:
             if taken.error is None:
                 return taken.result
@@ -76,13 +69,13 @@ class SubclassStep:
 
     def _watch_for_super(self, train_step: Callable[[], Any]) -> Any:
         """Run the method within an inner step. Raises _TakenInside if it turns out to call ours."""
-        self._at_super = self._leave_inner_step
+        self._at_super = self.leave_inner_step
         # A synchronous replica has healed at the start of this step, and has learned from its peer that the method
         # calls ours. The peer has run the lines before that call already, and they may have changed its state. We are
         # about to run them on that state again, so it is put back at that call.
         if self._calls_super:
-            self._leave_inner_step()  # or a backward pass in those lines would be averaged as the step's
-            self._at_super = self._keep_state()
+            self.leave_inner_step()  # or a backward pass in those lines would be averaged as the step's
+            self._at_super = self.keep_state()
         try:
             result = train_step()
         except Exception as error:
@@ -96,7 +89,7 @@ class SubclassStep:
         return result
 
     def note_super(self) -> None:
-        """Note a call of our ``train_step``, which takes the real step. One around it is left without counting."""
+        """Note that the subclass calls our ``train_step``: the step begun for passes of its own is abandoned."""
         if (action := self._at_super) is not None:
             self._at_super = None
             self._calls_super = True

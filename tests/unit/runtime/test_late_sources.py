@@ -33,17 +33,16 @@ def home(tmp_path):
 
 
 def value_in_rank(home, code):
-    (home / "mine.py").write_text(f"import importlib.util, os, pathlib, sys\n{code}\nprint(late.VALUE)")
+    (home / "mine.py").write_text(f"import importlib.util, os, pathlib, subprocess, sys\n{code}\nprint(late.VALUE)")
     environment = os.environ | {"PYTHONPATH": str(ROOT)}
     command = [sys.executable, "-B", "-c", RANK]
     return subprocess.check_output(command, cwd=home, env=environment, text=True, timeout=60).strip()
 
 
-@pytest.mark.parametrize(
-    "code", [BY_PATH.format("late.py"), "from folder import late", "os.system('echo VALUE = 7 > late.py'); import late"]
-)
+@pytest.mark.parametrize("code", [BY_PATH.format("late.py"), "from folder import late", "os.system(':'); import late"])
 def test_edited_or_deleted_file_is_as_at_the_start(home, code):
     (home / "late.py").write_text("VALUE = 'edited'")
+    os.utime(home / "late.py", (1, 1))
     assert value_in_rank(home, code) == "old"
 
 
@@ -59,12 +58,19 @@ def test_file_that_the_controller_has_not_seen_is_as_the_first_rank_has_found_it
     [
         "pathlib.Path('late.py').write_text('VALUE = 7')",
         "pathlib.Path('draft').write_text('VALUE = 7'); os.replace('draft', 'late.py')",
+        "subprocess.check_call('echo VALUE = 7 > late.py', shell=True)",
+        "subprocess.check_output('echo VALUE = 7 > late.py', shell=True)",
+        "subprocess.Popen('echo VALUE = 7 > late.py', shell=True).wait()",
+        "import pickle; pickle.loads(pickle.dumps(os.system))('echo VALUE = 7 > late.py')",
     ],
 )
 def test_generated_file_is_imported_as_it_is_also_by_another_rank(home, generate):
     assert value_in_rank(home, f"{generate}; import late") == value_in_rank(home, "import late") == "7"
 
 
-def test_imported_file_that_a_rank_writes_changes_only_for_its_own_reload(home):
-    code = "import late; pathlib.Path('late.py').write_text('VALUE = 7'); importlib.reload(late)"
+@pytest.mark.parametrize(
+    "write", ["pathlib.Path('late.py').write_text('VALUE = 7')", "os.system('echo VALUE=7 >late.py')"]
+)
+def test_imported_file_that_a_rank_writes_changes_only_for_its_own_reload(home, write):
+    code = f"import late; {write}; importlib.reload(late)"
     assert (value_in_rank(home, code), value_in_rank(home, "import late")) == ("7", "old")

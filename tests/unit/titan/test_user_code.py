@@ -351,6 +351,13 @@ def test_assignments_in_the_programs_text_reach_the_rank(project, knobs):
     assert sys.modules[f"{project.name}_user"].SCALE == 2
 
 
+def test_constant_that_differs_from_its_edited_file_is_refused(project, knobs):
+    config = project.load("pass", top=f"import {project.name}_knobs")
+    (project.folder / f"{project.name}_knobs.py").write_text(KNOBS.replace("IS_MAIN = False", "IS_MAIN = True"))
+    with pytest.raises(ConfigError, match="IS_MAIN must be as in its file, which has changed, got False: reload"):
+        project.pack(config)
+
+
 def test_program_that_changes_nothing_has_no_patches(project):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(packing, "LIBRARIES", ("torchtitan", "torch.nn"))

@@ -15,7 +15,7 @@ from monarch_titan.titan.compat import owner
 from monarch_titan.training.code_checks import NO_LOSS
 from monarch_titan.training.trainer import MonarchTrainer
 from tests.support.threads import model
-from tests.support.threads.actions import fall_behind, kill
+from tests.support.threads.actions import fall_behind, kill, kill_for
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
 from tests.support.titan import (
@@ -102,6 +102,22 @@ def test_loop_that_returns_early_ends_with_a_checkpoint_as_soon_as_its_peers_can
         expected.step = 5
         run.assert_weights(expected)
     assert warnings(run) == ""
+
+
+class FreezesAfterLoad(DrawsFirst):
+    def train(self):
+        self.checkpointer.load()
+        self.model_parts[0].embedding.requires_grad_(False)
+        super().train()
+
+
+@pytest.mark.parametrize("options", [(), (SYNCHRONOUS,)])
+def test_what_a_loop_freezes_after_its_load_stays_frozen_through_a_healing(run, subclass, options):
+    subclass(FreezesAfterLoad)
+    run.before(step=3, replica=0, do=kill_for(1))
+    run.train(CHECKPOINTS, "training.steps=16", *options)
+    assert len(run.events(ReplicaFailed)) == 1
+    assert torch.equal(run.replicas[0].model.embedding, Reference().weights["embedding"])
 
 
 class NeverAsks(MonarchTrainer):

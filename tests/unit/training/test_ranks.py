@@ -3,7 +3,6 @@
 import functools
 import threading
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 import torch
@@ -70,16 +69,17 @@ def test_data_ends_with_that_of_the_first_rank_to_run_out(on_two_ranks):
 
 
 class TextAdapter(bases.Adapter):
+    device = CPU
+    options = SimpleNamespace(pp=1, tp=1, cp=1, validation_steps=-1, validation_data=None)
+
     def loss_ignores_padding(self, data):
         return True
 
 
 def validated(path, rank):
     """Return the labels of each of a rank's batches in a validation, and the replica's count of tokens."""
-    options: Any = SimpleNamespace(pp=1, tp=1, cp=1, validation_steps=-1, validation_data=None)
-    validations = ValidationBatches(
-        TextAdapter(SimpleNamespace(), is_plain=False), options, CPU, tuple, has_tokens=True
-    )
+    adapter = TextAdapter(SimpleNamespace(), is_plain=False)
+    validations = ValidationBatches(adapter, tuple, has_tokens=True)
     loader = LocalTextDataLoader.Config(dataset_path=str(path))
     setattr(loader, "infinite" if hasattr(loader, "infinite") else "repeat", False)
     sizes = {"seq_len": 8, "local_batch_size": 2, "max_context_length": 8, "num_tokens_per_microbatch": 16}

@@ -1,11 +1,14 @@
 """A parameter that is frozen or unfrozen during a run stays so through every recovery. Replicas are threads."""
 
+from unittest.mock import Mock
+
 import pytest
 import torch
 
 from monarch_titan import Callback
 from monarch_titan.control.events import ReplicaFailed, SourceUsed
 from monarch_titan.errors import RunFailed
+from monarch_titan.training.recovery.freezing import Freezing
 from tests.support.threads.actions import kill, kill_for
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
@@ -111,6 +114,39 @@ def test_resume_without_the_callback_trains_all_parameters(run):
     frozen = run.replicas[0].model.embedding
     run.train(CHECKPOINTS, LONG)
     assert not torch.equal(frozen, run.replicas[0].model.embedding)
+
+
+def test_resume_without_the_callback_keeps_what_was_frozen_during_the_steps(run):
+    run.train(CHECKPOINTS, *freeze(2))
+    frozen = run.replicas[0].model.embedding
+    run.train(CHECKPOINTS, LONG)
+    assert torch.equal(frozen, run.replicas[0].model.embedding)
+
+
+class FreezesNewRun(Callback):
+    def on_begin(self):
+        if self.trainer.step == 0:
+            self.trainer.model_parts[0].embedding.requires_grad_(False)
+
+
+@pytest.mark.parametrize("name", ["own copy", "outer step", "synchronous"])
+def test_restarted_replica_takes_over_what_the_set_up_of_its_state_has_frozen(run, name):
+    action, options = FAILURES[name]
+    run.before(step=6, replica=0, do=action)
+    run.train(LONG, f"monarch.callbacks=[{__name__}.FreezesNewRun]", *options)
+    assert run.events(SourceUsed) and torch.equal(run.replicas[0].model.embedding, Reference().weights["embedding"])
+
+
+def test_change_that_a_cuda_graph_would_ignore_is_refused():
+    model = torch.nn.Linear(2, 2)
+    adapter = Mock(model_parts=[model], optimizers=Mock(optimizers=[torch.optim.SGD(model.parameters())]))
+    freezing = Freezing(adapter)
+    freezing.hold()
+    model.bias.requires_grad_(False)
+    freezing.release(ends_set_up=True)
+    assert not freezing.refusal(has_peers=False)
+    model.weight.requires_grad_(False).grad = torch.ones(2, 2)
+    assert "weight, which a CUDA graph ignores" in freezing.refusal(has_peers=False) and model.weight.grad is None
 
 
 class Unfreezes(Callback):
