@@ -445,7 +445,8 @@ class DiLoCo(PeerSync):
         # The sum was refused because we have cut the window at step 103 and a peer at 106, and a user's trainer may not
         # skip steps. A retry at once would be refused for ever, so we first train up to 106. A replica that has
         # discarded its state does retry at once: it heals in that quorum, and so gets the peer's step.
-        self._window.note_attempt(result.outcome, 0 if self._manager.discarded else pending.attempt.steps_to_train)
+        ahead = pending.attempt.steps_to_train
+        self._window.note_attempt(result.outcome, 0 if ahead and self._manager.discarded else ahead)
         if not self._window.retries:
             pending.attempt.buffer.free()
             self._placement.after_exchange(FLOAT32_BYTES * pending.fragment.state.numel)

@@ -10,18 +10,11 @@ from __future__ import annotations
 import contextlib
 import warnings
 from collections.abc import Callable, Generator
-from typing import Any, Protocol
 
 from monarch_titan.rank.state_parts import StatePart, StateScope
+from monarch_titan.titan.base_adapter import BaseAdapter
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.stepping.optimizers import rewind_schedules, scale_learning_rate
-
-
-class StepCounter(Protocol):
-    """The two attributes of TorchTitan's trainer that count its steps."""
-
-    step: int
-    lr_schedulers: Any
 
 
 class StepClock:
@@ -31,7 +24,7 @@ class StepClock:
         on_skip: given for a trainer that has to pass every step number, and called if it cannot.
     """
 
-    def __init__(self, counter: StepCounter, options: TitanOptions, on_skip: Callable[[], None] | None = None) -> None:
+    def __init__(self, counter: BaseAdapter, options: TitanOptions, on_skip: Callable[[], None] | None = None) -> None:
         self._counter = counter
         self._options = options
         self._on_skip = on_skip

@@ -32,7 +32,7 @@ from monarch_titan.training.batches.finite_data import FiniteData
 from monarch_titan.training.batches.replica_data import ReplicaData, SharedData
 from monarch_titan.training.batches.step_size import StepSize
 from monarch_titan.training.code_checks import OTHER_CHECKPOINTER, OWN_WRITER, WRAPPED
-from monarch_titan.training.loop import BaseLoop, TrainLoop
+from monarch_titan.training.loop import TrainLoop
 from monarch_titan.training.loop_reports import LoopReports
 from monarch_titan.training.rank_adapter import RankAdapter
 from monarch_titan.training.recovery.in_memory_checkpoint_contents import CopyContents
@@ -47,12 +47,8 @@ from monarch_titan.training.saving.user_classes import unused_methods
 from monarch_titan.training.user_state import UserState
 
 
-def base_loop(rank: RankAdapter) -> BaseLoop:
-    """Return the loop of a rank without a controller."""
-    return BaseLoop(**_base_fields(rank))
-
-
-def _base_fields(rank: RankAdapter) -> dict[str, Any]:
+def base_fields(rank: RankAdapter) -> dict[str, Any]:
+    """Return the fields of ``BaseLoop``, which is the whole loop of a rank without a controller."""
     shared = {"code": rank.code, "clock": rank.clock, "requests": rank.requests, "callbacks": rank.callbacks}
     facts = {"has_peers": rank.has_peers, "is_infinite": rank.options.data.infinite}
     return shared | facts | {"adapter": rank, "one_pass": rank.one_pass}
@@ -127,7 +123,7 @@ def build_loop(rank: RankAdapter, context: ReplicaContext, further_parts: list[S
     pace = WindowTimer(context, sync, may_cut=may_cut and not clock.passes_all_steps)
     _adapt_intervals(rank, pace)
     return TrainLoop(
-        **_base_fields(rank),
+        **base_fields(rank),
         context=context,
         checks=rank.checks,
         data=data,

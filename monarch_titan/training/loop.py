@@ -354,7 +354,7 @@ class TrainLoop(BaseLoop):
     def after_backward(self) -> None:
         """Measure or average the complete gradients of a step, and prepare for the optimizer."""
         self.one_pass.report_step(is_idle=self.context.idle)
-        if reason := self.user_state.freezing.refusal(has_peers=self.has_peers):
+        if reason := self.user_state.freezing.refusal():
             self.checks.refuse_without_loss("your code", reason)
         tokens = self._tokens()
         if not self.context.idle:

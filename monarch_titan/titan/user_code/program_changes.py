@@ -9,10 +9,9 @@ from typing import Any
 
 import psutil
 
-from monarch_titan.errors import ConfigError
 from monarch_titan.titan.user_code.calls import user_module
 from monarch_titan.titan.user_code.patches import ModulePatch, find_replacements
-from monarch_titan.titan.user_code.program_text import assignments
+from monarch_titan.titan.user_code.program_text import assignments, may_set
 from monarch_titan.titan.user_code.rebinding import CONSTANTS, has_imported, is_original
 from monarch_titan.titan.user_code.source_files import users_files
 
@@ -20,7 +19,7 @@ from monarch_titan.titan.user_code.source_files import users_files
 def further_changes(
     config: Any, models: set[str], libraries: Collection[str], unfinished: set[str]
 ) -> set[ModulePatch]:
-    """Return the changes to the user's modules and to libraries that the ranks would not make. Raises ConfigError.
+    """Return the changes to the user's modules and to libraries that the ranks would not make themselves.
 
     Args:
         models: those of the libraries' modules that are compared with their source.
@@ -35,12 +34,13 @@ def further_changes(
         value = patch.value()  # a program may have changed a container in place since
         return not patch.source and assigned.get(patch[:2], ...) is value and not isinstance(value, dict | list)
 
-    found = find_replacements({*models, *files}, unfinished)
-    # A notebook has imported ``SCALE = 1``, and the file now says 2. That may be an edit, or a patch to 1.
-    for patch in (each for each in found if not each.source and each[:2] not in in_text | assigned.keys()):
-        if type(patch.value()) in CONSTANTS and patch.module in files and _modified(files[patch.module]) > began:
-            remedy = f"reload {patch.module}, or write {patch} = {patch.value()!r} in the program"
-            raise ConfigError(f"{patch} must be as in its file, which has changed, got {patch.value()!r}: {remedy}.")
+    def is_edit(patch: ModulePatch) -> bool:
+        """A notebook has imported ``SCALE = 1``, and the file now says 2. That looks like a patch to 1."""
+        is_newer = patch.module in files and _modified(files[patch.module]) > began
+        is_constant = not patch.source and patch[:2] not in assigned and type(patch.value()) in CONSTANTS
+        return is_newer and is_constant and not may_set(*patch[:2])
+
+    found = {patch for patch in find_replacements({*models, *files}, unfinished) if not is_edit(patch)}
     known = {patch[:2] for patch in found}
     written = {ModulePatch(*each, "") for each in in_text - known if each[0] in files or each[0] in libraries}
     found |= {patch for patch in written if not is_original(patch.value(), patch.module, patch.attribute)}

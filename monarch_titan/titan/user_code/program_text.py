@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import functools
 import linecache
 import sys
 import traceback
@@ -25,6 +26,22 @@ def assignments() -> Iterator[tuple[str, str]]:
                     yield found.__name__, name
                 elif issubclass(type(found), type) and name in vars(found) and _is_global(found):
                     yield found.__module__, f"{found.__name__}.{name}"
+
+
+def may_set(module: str, attribute: str) -> bool:
+    """Return whether the program names an attribute in a string, or hands its module or class to any function."""
+    *path, name = attribute.split(".")
+    owner = functools.reduce(getattr, path, sys.modules[module])
+    for node, variables in _nodes():
+        match node:
+            case ast.Constant(str(text)) if text.rpartition(".")[2] == name:
+                return True
+            case ast.Call(function, given) if not ast.unparse(function).endswith("reload"):
+                if any(_value_of(each, variables) is owner for each in given):
+                    return True
+            case ast.Attribute(holder, "__dict__") if _value_of(holder, variables) is owner:
+                return True
+    return False
 
 
 def _nodes() -> Iterator[tuple[ast.AST, Mapping[str, Any]]]:

@@ -26,7 +26,12 @@ class Freezing:
 
     def __init__(self, adapter: bases.Adapter) -> None:
         named = (each for model in adapter.model_parts for each in sharded(model).named_parameters())
-        self._parameters = {installed.trainer().canonical_fqn(name): parameter for name, parameter in named}
+        parameters = {installed.trainer().canonical_fqn(name): parameter for name, parameter in named}
+        section = adapter.config.fault_tolerance
+        omits_frozen = section.enable and not section.sync_frozen_parameters
+        unsent = set(map(id, frozen_parameters(adapter.model_parts, adapter.optimizers) if omits_frozen else ()))
+        self._unsent = {name: each for name, each in parameters.items() if id(each) in unsent}
+        self._parameters = {name: each for name, each in parameters.items() if id(each) not in unsent}
         self._initial = self._flags()
         """The flags as the set-up has left them."""
         self._is_set_up = False
@@ -35,10 +40,7 @@ class Freezing:
         self._at_first_step: dict[str, bool] = {}
         self._has_graphs = adapter.options.cuda_graphs and torch.version.hip is None
         self._optimizers = adapter.optimizers
-        self._optimizer_size = optimizer_size(adapter.optimizers)
-        is_sent = adapter.config.fault_tolerance.sync_frozen_parameters
-        unsent = set() if is_sent else set(map(id, frozen_parameters(adapter.model_parts, adapter.optimizers)))
-        self._built_frozen = {name: each for name, each in self._parameters.items() if id(each) in unsent}
+        self._optimizer_size = optimizer_size(adapter.optimizers) if section.enable else None
 
     def parts(self) -> list[StatePart]:
         return [
@@ -61,19 +63,17 @@ class Freezing:
         self._is_set_up |= ends_set_up
         self._at_first_step = self._flags()
 
-    def refusal(self, *, has_peers: bool) -> str:
+    def refusal(self) -> str:
         """Before an update, return why the run cannot train what a user's code wants to train, or an empty string."""
         if self._has_graphs and (changed := self._flags().items() - self._at_first_step.items()):
             for name, _ in changed:  # training continues until the run has saved
                 self._parameters[name].grad = None
             return FROZEN_IN_GRAPH.format(min(changed)[0])
-        if not has_peers:
-            return ""
-        if optimizer_size(self._optimizers) != self._optimizer_size:
+        if self._optimizer_size not in (None, optimizer_size(self._optimizers)):
             return GROWN_OPTIMIZER
-        unfrozen = [name for name, each in self._built_frozen.items() if each.requires_grad]
+        unfrozen = [name for name, each in self._unsent.items() if each.requires_grad]
         for name in unfrozen:
-            self._built_frozen[name].requires_grad_(False).grad = None
+            self._unsent[name].requires_grad_(False).grad = None
         return UNFROZEN.format(unfrozen[0]) if unfrozen else ""
 
     def _flags(self) -> dict[str, bool]:

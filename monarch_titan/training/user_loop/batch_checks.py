@@ -11,7 +11,7 @@ from typing import Any
 from monarch_titan.control.trainer_reports import FIRST_BATCHES
 from monarch_titan.installation.stock import is_stock
 from monarch_titan.rank.data_position import DataPosition
-from monarch_titan.rank.randomness import random_state, set_random_state, shared_seed
+from monarch_titan.rank.randomness import shared_seed
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.batches.batch_feed import BatchDraws
 from monarch_titan.training.code_checks import NO_POSITION, OTHER_POSITION, READS_AHEAD, fingerprint
@@ -111,11 +111,8 @@ class UsersBatches:
         (first, state), (second, later_state) = self._first
         if state != later_state or first == second or self._rank.loop is None:
             return False
-        random = random_state()
-        batches = self._rank.loop.data.loaders.batches(shard)
-        begins_anew = fingerprint(next(batches)) == first
-        set_random_state(random)
-        return begins_anew
+        with shared_seed(first):  # the rank keeps its next random numbers
+            return fingerprint(next(self._rank.loop.data.loaders.batches(shard))) == first
 
     def _resume_after_first(self, shard: int) -> None:
         """Draw some steps' batches as a restart after the first batch would, and keep them if they are wrong."""

@@ -103,10 +103,7 @@ class TrainLoopHooks:
 
     @functools.cached_property
     def _base_loop(self) -> BaseLoop:
-        return assembly.base_loop(self._rank)
-
-    def _in(self, phase: Phase) -> contextlib.AbstractContextManager[None]:
-        return replaced(self, _phase=phase)
+        return BaseLoop(**assembly.base_fields(self._rank))
 
     # The loop --------------------------------------------------------------------------------------------------------
 
@@ -165,7 +162,7 @@ class TrainLoopHooks:
     def _load(self, method: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         if self._phase is Phase.SET_UP:
             self._phase = Phase.BETWEEN_STEPS
-        with self._in(Phase.LOADING):
+        with replaced(self, _phase=Phase.LOADING):
             result = method(*arguments, **keywords)
         if self._count is None or self._phase is Phase.LOADING:  # an engine's method calls that of its checkpointer
             return result
@@ -270,7 +267,7 @@ class TrainLoopHooks:
         self.feed.open()
         taken = self._steps_begun
         counting = self._count.step() if self._count else contextlib.nullcontext()
-        with self._in(Phase.AROUND_PASSES), counting, rank.counting_step():
+        with replaced(self, _phase=Phase.AROUND_PASSES), counting, rank.counting_step():
             self._finished_step = rank.step - 1  # after a restart, this process has finished none
             result = train_step(*arguments, **keywords)
             # The subclass usually calls super().train_step(), but has skipped it this time, as for a bad batch. If the
@@ -352,7 +349,7 @@ class TrainLoopHooks:
         step = rank.step
         try:
             with contextlib.ExitStack() as stack:
-                stack.enter_context(self._in(Phase.BEFORE_BATCH if is_users else Phase.PASSES))
+                stack.enter_context(replaced(self, _phase=Phase.BEFORE_BATCH if is_users else Phase.PASSES))
                 if is_users:  # only the time from its first batch to its update has the limit of a step
                     stack.enter_context(rank.progress.in_users_code())
                     last = rank.optimizers.optimizers[-1]

@@ -73,16 +73,6 @@ def test_replica_that_never_got_past_on_end_is_named(callbacks, ranks, missed):
     assert run.reason is None and [event.replicas for event in run.events(OnEndMissed)] == missed
 
 
-def test_replica_that_still_waits_for_hosts_at_the_end_fails_a_run_with_on_end():
-    async def scenario(run):
-        run.before_launch = lambda _: asyncio.Event().wait()
-        await fail(run, 2)
-        run[0].finish()
-        run[1].finish()
-
-    assert "on_end has not finished in replica 2" in train(scenario, end_callbacks=["my.Upload"]).reason
-
-
 def test_nobody_attends_while_nobody_asks():
     async def scenario(run):
         run[0].finish()

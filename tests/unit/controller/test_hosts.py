@@ -101,6 +101,11 @@ def test_replica_that_is_queued_is_no_peer_to_heal_from_and_nobody_waits_for_it(
     assert run.reason is None and {replica.launch.replica for replica in run.replicas} == {0, 1}
 
 
+def test_run_fails_if_a_queued_replica_misses_its_on_end(queue):
+    run = train(lambda _: asyncio.sleep(0.01), setup=queue[1], end_callbacks=["my.Upload"])
+    assert "on_end has not finished in replica 2" in run.reason
+
+
 def test_run_that_fails_while_a_replica_is_queued_leaves_nothing(queue):
     _, setup = queue
 

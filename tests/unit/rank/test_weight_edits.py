@@ -5,7 +5,7 @@ import itertools
 import pytest
 import torch
 
-from monarch_titan import Callback
+from monarch_titan import Callback, shared_seed
 from monarch_titan.control.events import OutlierFound, ReplicaFailed
 from monarch_titan.rank.weight_edits import WeightEdits
 from monarch_titan.training.trainer import MonarchTrainer
@@ -89,12 +89,13 @@ def test_replica_that_fails_does_not_dilute_the_edit(run, step, action, options)
 class Redraws(Callback):
     def on_step(self):
         if self.trainer.step == 7:
-            self.drawn = self.trainer.model_parts[0].embedding.data[UNUSED].normal_().clone()
+            with shared_seed(7):
+                self.drawn = self.trainer.model_parts[0].embedding.data[UNUSED].normal_().clone()
         if self.trainer.step == 8:
             torch.testing.assert_close(self.trainer.model_parts[0].embedding[UNUSED], self.drawn, atol=0, rtol=0.05)
 
 
-def test_row_that_is_drawn_anew_is_not_averaged_with_other_draws(run):
+def test_row_that_is_drawn_with_a_shared_seed_is_that_of_every_replica(run):
     run.train(f"monarch.callbacks=[{__name__}.Redraws]")
     assert not run.events(ReplicaFailed)
 

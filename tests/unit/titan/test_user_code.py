@@ -351,11 +351,15 @@ def test_assignments_in_the_programs_text_reach_the_rank(project, knobs):
     assert sys.modules[f"{project.name}_user"].SCALE == 2
 
 
-def test_constant_that_differs_from_its_edited_file_is_refused(project, knobs):
-    config = project.load("pass", top=f"import {project.name}_knobs")
-    (project.folder / f"{project.name}_knobs.py").write_text(KNOBS.replace("IS_MAIN = False", "IS_MAIN = True"))
-    with pytest.raises(ConfigError, match="IS_MAIN must be as in its file, which has changed, got False: reload"):
-        project.pack(config)
+def test_edit_of_a_constant_is_no_patch_but_one_set_by_a_computed_name_is(project, knobs):
+    config = project.load("pass", top=f"import {project.name}_user")
+    file = project.folder / f"{project.name}_user.py"
+    file.write_text("LIMIT = 1")
+    edited = importlib.reload(sys.modules[file.stem])
+    file.write_text("LIMIT = 2")
+    setattr(knobs, "is_main".upper(), True)
+    assert edited.LIMIT == 1 and knobs_in_rank(project, config, knobs).IS_MAIN
+    assert sys.modules[file.stem].LIMIT == 2
 
 
 def test_program_that_changes_nothing_has_no_patches(project):

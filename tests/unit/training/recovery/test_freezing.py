@@ -144,9 +144,9 @@ def test_change_that_a_cuda_graph_would_ignore_is_refused():
     freezing.hold()
     model.bias.requires_grad_(False)
     freezing.release(ends_set_up=True)
-    assert not freezing.refusal(has_peers=False)
+    assert not freezing.refusal()
     model.weight.requires_grad_(False).grad = torch.ones(2, 2)
-    assert "weight, which a CUDA graph ignores" in freezing.refusal(has_peers=False) and model.weight.grad is None
+    assert "weight, which a CUDA graph ignores" in freezing.refusal() and model.weight.grad is None
 
 
 class Unfreezes(Callback):
