@@ -95,7 +95,7 @@ picture: $(READY)
 	$(BIN)/monarch-titan demo dump_folder=build/picture
 	$(BIN)/python -m tests.bench.picture build/picture/events.jsonl .assets/demo.svg
 
-test: $(READY)  ## the quick unit tests and a real run with seven faults, about 7 minutes on 2 slow cores
+test: $(READY)  ## the quick unit tests and a real run with seven faults, about 10 minutes on 2 slow cores
 	$(PYTEST) $(PARALLEL) -m "not slow" $(MAIN_PATH) tests/unit
 
 # Outside CI, a test may be skipped for any reason.
@@ -108,7 +108,7 @@ test-slow: $(WITH_EARLIER)
 	$(PYTEST) $(PARALLEL) --loadscope-reorder --runs=$(RUNS) -m slow tests/unit
 
 test-histories: $(READY)  ## simulated failures, after a change of the controller or of training
-	$(BIN)/python -m tests.simulators.histories $(if $(filter rest,$(RUNS)),--planted --first 0 --count 6,--first 50 --count 6)
+	$(BIN)/python -m tests.simulators.histories $(if $(filter rest,$(RUNS)),--planted --first 0 --count 6,--first 54 --count 6)
 
 test-kernels: $(READY)
 	$(PYTEST) $(PARALLEL) --runs=$(RUNS) tests/kernels

@@ -59,7 +59,7 @@ class Callback:
         """Called on every rank after this replica has loaded a peer's state, including that of the callbacks."""
 
     def on_end(self) -> None:
-        """Called on every rank after the last step.
+        """Called on every rank after the last step, also at a stop: then ``trainer.end_was_forced`` is true.
 
         The run fails unless every remaining replica completes it. Repeating the command calls it in all replicas.
         """
