@@ -91,7 +91,7 @@ class Requests:
         """Whether a callback has ended the run, or has asked for that after the last outer step of a stop."""
         return self._has_finished or self._pending.finishes
 
-    def add(self, **fields: Any) -> None:
+    def ask(self, **fields: Any) -> None:
         """Set fields of the pending request."""
         self._pending = replace(self._pending, **fields)
 
@@ -106,7 +106,7 @@ class Requests:
             self._pending = GlobalRequest()
         self._has_finished |= agreed.finishes
         if agreed.saves:
-            self._clock.save_step = self._clock.step
+            self._clock.save_here()
         if agreed.ends:
             self._clock.end_here(interrupted=agreed.interrupts)
         if agreed.lr_factor:

@@ -28,10 +28,8 @@ class StepClock:
         self._counter = counter
         self._options = options
         self._on_skip = on_skip
-        self.before_skip: Callable[[], None] = lambda: None
-        """Runs at each step number that ``skip`` leaves."""
+        self._before_skip: Callable[[], None] = lambda: None
         self.hides_stop = False
-        """Whether ``training.steps`` keeps its value at an interruption, as under torchrun."""
         self._hidden_end: int | None = None
         self.schedule_steps = 0
         """Length of the learning-rate schedule. An early end does not change it."""
@@ -61,6 +59,10 @@ class StepClock:
         """Fix the span of the schedule. Call it once the trainer is built."""
         self.schedule_start = schedule_start
         self.schedule_steps = self._options.schedule_steps or self.last_step
+
+    def call_before_skips(self, action: Callable[[], None]) -> None:
+        """Run an action at each step number that ``skip`` leaves."""
+        self._before_skip = action
 
     def parts(self) -> list[StatePart]:
         """Return the clock's part of the state. The step itself is in TorchTitan's state."""
@@ -129,7 +131,7 @@ class StepClock:
             self._on_skip()
         for _ in range(steps):
             if on_all_ranks:
-                self.before_skip()
+                self._before_skip()
             self._counter.step += 1
             self.pass_step()
 
@@ -153,6 +155,10 @@ class StepClock:
     def is_in_added_steps(self) -> bool:
         """Whether the only steps left are those that make up for missed ones."""
         return not self.ends_here and 0 < self.last_step - self.step <= self.added_steps
+
+    def hide_stops(self) -> None:
+        """Let ``training.steps`` keep its value at an interruption, as under torchrun."""
+        self.hides_stop = True
 
     def end_at(self, step: int, *, interrupted: bool) -> None:
         """Set the last step of this start, and ``interrupted``."""
@@ -213,6 +219,9 @@ class StepClock:
         self.save_step = None  # that number comes again, with other weights
         self._counter.step -= steps
         rewind_schedules(self._counter.lr_schedulers, steps)
+
+    def save_here(self) -> None:
+        self.save_step = self.step
 
     def set_lr_factor(self, factor: float) -> None:
         """Scale the learning-rate schedule by ``factor``, which replaces any earlier one."""

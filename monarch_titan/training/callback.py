@@ -84,11 +84,11 @@ class Callback:
     def end_all(self) -> None:
         """End all replicas after the next outer step, with a final checkpoint. The run then counts as finished."""
         logger.info("%s ends the run", type(self).__name__)
-        adapter_of(self.trainer).requests.add(ends=True, finishes=True)
+        adapter_of(self.trainer).requests.ask(ends=True, finishes=True)
 
     def save_all(self) -> None:
         """Write a checkpoint after the next outer step."""
-        adapter_of(self.trainer).requests.add(saves=True)
+        adapter_of(self.trainer).requests.ask(saves=True)
 
     def set_lr_factor(self, factor: float) -> None:
         """Scale the learning-rate schedule by ``factor`` from the next outer step on, replacing any earlier factor.
@@ -97,7 +97,7 @@ class Callback:
         """
         if not 0 < factor < float("inf"):
             raise ValueError(f"factor must be greater than 0, got {factor}")
-        adapter_of(self.trainer).requests.add(lr_factor=float(factor))
+        adapter_of(self.trainer).requests.ask(lr_factor=float(factor))
 
     @property
     def lr_factor(self) -> float:

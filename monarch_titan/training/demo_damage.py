@@ -23,11 +23,5 @@ class Damage(Callback):
             *_, matrix = (each for each in sharded(self.trainer.model_parts[-1]).parameters() if each.dim() > 1)
             local(matrix).mul_(FACTOR)
             self._due = None
-            fault = FaultInjected(
-                replica=context.replica,
-                rank=context.rank,
-                step=self.trainer.step,
-                pid=os.getpid(),
-                signal="weight damage",
-            )
-            context.report(fault)
+            place = {"replica": context.replica, "rank": context.rank, "step": self.trainer.step}
+            context.report(FaultInjected(**place, pid=os.getpid(), signal="weight damage"))

@@ -19,7 +19,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -188,7 +188,7 @@ class TrainLoop(BaseLoop):
         sync = self.sync
         outer_step = sync.outer_step if self.has_peers else self._outer_step or 0
         self.callbacks.start(outer_step, sync.edits.watching, self._after_untrained_step)
-        self.clock.before_skip = self._before_skip
+        self.clock.call_before_skips(self._before_skip)
         self._recover()
         # A user's loop may draw a batch before it loads, and the state is recovered by then. In a run that continues,
         # torchrun's load would take that batch back, and so must ours, or it is lost. In a new run, the load brings the
@@ -258,7 +258,7 @@ class TrainLoop(BaseLoop):
         if not self.clock.at_end:
             self.recovery.serve_peers()
             if self.has_peers and not wanted:
-                self.requests.add(ends=True)
+                self.requests.ask(ends=True)
                 wanted = True
         if wanted and self.stepped:
             self.copies.between_steps()
@@ -288,8 +288,13 @@ class TrainLoop(BaseLoop):
             self._end_first_step()
         self.user_state.registered.adopt(last_chance=True)  # a checkpoint's values would be out of date by now
 
-    def steps_to_end(self, finished_step: int) -> None:
-        """After a user's loop has returned, take steps without data until the peers have heard of the end, and save."""
+    def end_early(self, take_step: Callable[[], object], finished_step: Callable[[], int], *, interrupts: bool) -> None:
+        """After a user's loop has returned, go on to the outer step in which the peers hear of the end, and save.
+
+        Args:
+            take_step: calls the trainer's ``train_step`` with its next batches.
+            finished_step: returns the number of the last step that was not left halfway.
+        """
         clock = self.clock
 
         def without_data(_: Iterator[Any]) -> None:
@@ -300,7 +305,17 @@ class TrainLoop(BaseLoop):
             self.context.idle = True
             clock.pass_step()
 
-        clock.move_to(finished_step)
+        self.requests.ask(ends=True, interrupts=interrupts)
+        if self.sync.averages_gradients:  # the outer step needs gradients
+            last = finished_step()
+            clock.move_to(last + self.adapter.loop_step_increment)
+            try:
+                with contextlib.suppress(bases.Trainer.DataExhausted):
+                    take_step()
+            except SystemExit as exit_:  # as in: if self.step >= 1000: sys.exit(0)
+                if exit_.code != 0 or finished_step() == last:  # without the step, no peer has heard of the end
+                    raise
+        clock.move_to(finished_step())
         while not clock.at_end:
             clock.move_to(clock.step + self.adapter.loop_step_increment)
             with self.adapter.counting_step(), self._in_window():
@@ -448,7 +463,7 @@ class TrainLoop(BaseLoop):
         if applied.saves:
             self.context.note_save_agreed()
         elif result.agreed.saves:  # it is postponed
-            self.requests.add(saves=True)
+            self.requests.ask(saves=True)
         self.sync.begin_window()
         self.reports.committed(result, first_batch, made_up)
         self.pace.note_commit()

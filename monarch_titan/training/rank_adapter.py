@@ -150,7 +150,7 @@ class RankAdapter(bases.Adapter):
         # A stop at step 400 usually sets ``training.steps`` to 400. Code that was written for torchrun, in a trainer or
         # in a checkpointer, would then take that step for the last one, and may publish its model as the final one.
         if not self.code.extends_ours and not (self.code.is_stock and is_stock(type(self.checkpointer))):
-            self.clock.hides_stop = True
+            self.clock.hide_stops()
         self.callbacks = CallbackRunner(config.monarch, self.clock, self.trainer)
         if (context := self.context) is not None:
             if self.replica_checkpoints is not None:
@@ -186,7 +186,7 @@ class RankAdapter(bases.Adapter):
             reports=self.reports_loss(),
             check_weights=self._check_weights,
             refuse=self.checks.refuse_without_loss,
-            request_save=functools.partial(self.requests.add, saves=True),
+            request_save=functools.partial(self.requests.ask, saves=True),
         )
 
     def _trained_window(self, metrics: dict[str, Any]) -> tuple[int, float]:

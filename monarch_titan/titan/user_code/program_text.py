@@ -9,11 +9,14 @@ import linecache
 import sys
 import traceback
 from collections.abc import Iterator, Mapping
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
 from monarch_titan.installation.stock import is_stock_module
 from monarch_titan.titan.user_code.patches import is_installed
+
+SETTING = {"setattr", "vars", "object", "multiple"}
+"""The calls that set an attribute by a computed name. The last two follow ``mock.patch``."""
 
 
 def assignments() -> Iterator[tuple[str, str]]:
@@ -29,15 +32,16 @@ def assignments() -> Iterator[tuple[str, str]]:
 
 
 def may_set(module: str, attribute: str) -> bool:
-    """Return whether the program names an attribute in a string, or hands its module or class to any function."""
+    """Return whether the program names an attribute in a string, or hands its module or class to a function."""
     *path, name = attribute.split(".")
     owner = functools.reduce(getattr, path, sys.modules[module])
     for node, variables in _nodes():
         match node:
             case ast.Constant(str(text)) if text.rpartition(".")[2] == name:
                 return True
-            case ast.Call(function, given) if not ast.unparse(function).endswith("reload"):
-                if any(_value_of(each, variables) is owner for each in given):
+            case ast.Call(function, given) if any(_value_of(each, variables) is owner for each in given):
+                called = ast.unparse(function).rpartition(".")[2]
+                if called in SETTING or (called != "reload" and type(_value_of(function, variables)) is FunctionType):
                     return True
             case ast.Attribute(holder, "__dict__") if _value_of(holder, variables) is owner:
                 return True

@@ -26,7 +26,7 @@ from monarch_titan.training.loop import BaseLoop
 from monarch_titan.training.rank_adapter import RankAdapter
 from monarch_titan.training.saving.checkpointer import ReplicaCheckpoints
 from monarch_titan.training.user_loop.batch_checks import UsersBatches
-from monarch_titan.training.user_loop.loop_end import EarlyEnd
+from monarch_titan.training.user_loop.loop_end import end_returned_loop
 from monarch_titan.training.user_loop.own_loop import OwnCount
 from monarch_titan.training.user_loop.phase import Phase
 from monarch_titan.training.user_loop.subclass_step import SubclassStep
@@ -186,7 +186,7 @@ class TrainLoopHooks:
             # must still reach them in the next outer step. Otherwise a loop that always draws first could never end
             # early.
             if not method() and not rank.clock.at_end:
-                rank.requests.add(ends=True)
+                rank.requests.ask(ends=True)
             follows = self._phase not in Phase.OVER
         else:
             follows = method() and self._phase not in Phase.OVER
@@ -240,12 +240,13 @@ class TrainLoopHooks:
         if rank.context is not None and self._prepare_next_step() and rank.loop is not None:
             self._count = None  # from here on, we count the steps ourselves
             self._questions += 1
-            end = EarlyEnd(
+            end_returned_loop(
                 rank.loop,
                 lambda: rank.trainer.train_step(self.feed.generator(rank.dataloader)),
                 lambda: self._finished_step,
+                is_users_loop=is_users_loop,
+                has_begun_step=self._steps_begun > 0,
             )
-            end.run(is_users_loop=is_users_loop, has_begun_step=self._steps_begun > 0)
         self._phase = Phase.FINISHED
         self._loop.finish()
         if rank.loop is not None:

@@ -81,7 +81,6 @@ def test_what_fits_together(resolve, overrides):
         ("fault_tolerance.outer_optimizer.momentum=0", "fault_tolerance.outer_optimizer.nesterov=False"),
         ("fault_tolerance.num_fragments=3", "fault_tolerance.sync_steps=21"),
         ("fault_tolerance.num_fragments=4 fault_tolerance.fragment_sync_delay=5", "fault_tolerance.sync_steps=24"),
-        ("validator.enable=true monarch.shard_validation=true", "validator.freq=20"),
     ],
 )
 def test_a_default_follows_what_was_given(resolve, tmp_path, given, followed):

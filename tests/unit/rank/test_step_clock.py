@@ -45,7 +45,7 @@ def test_interruption_outlasts_a_second_end_and_reaches_a_healing_peer():
 def test_request_during_an_exchange_waits_for_the_next_one():
     requests = Requests(clock_at(4))
     sent = requests.submit()
-    requests.add(saves=True)
+    requests.ask(saves=True)
     requests.apply(sent)
     assert requests.submit() == GlobalRequest(saves=True)
 

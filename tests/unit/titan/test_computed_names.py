@@ -5,7 +5,7 @@ import types
 
 import pytest
 
-from monarch_titan.titan.user_code.program_text import ProgramText
+from monarch_titan.titan.user_code.program_text import may_set
 
 
 def apply(module, values):
@@ -26,4 +26,4 @@ def test_module_that_is_handed_over_may_be_patched(monkeypatch, cell, is_sent):
     monkeypatch.setitem(sys.modules, "knobs", knobs := types.ModuleType("knobs"))
     for name, value in {"_ih": [cell], "knobs": knobs, "apply": apply}.items():
         monkeypatch.setattr(sys.modules["__main__"], name, value, raising=False)
-    assert ProgramText().hands_over("knobs", "SCALE") == is_sent
+    assert may_set("knobs", "scale".upper()) == is_sent  # this file is a part of the program too
