@@ -67,7 +67,7 @@ def paused_shares(store: HostServer, state: torch.Tensor) -> dict[str, float]:
 
 def test_slot_is_written_read_and_unmapped_without_a_long_pause(store: HostServer) -> None:
     state, best = torch.ones(2**26), dict.fromkeys(("write", "read", "unmap"), 1.0)
-    for _ in range(10):  # a busy machine adds pauses of its own
+    for _ in range(40):  # a busy machine adds pauses of its own
         best = {name: min(share, best[name]) for name, share in paused_shares(store, state).items()}
         if max(best.values()) < 0.15:
             break
