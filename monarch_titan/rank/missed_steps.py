@@ -153,7 +153,8 @@ class MakeUpSteps:
     ) -> tuple[GlobalRequest, int]:
         """Make up for the steps that are due. Returns the part of the request to apply now, and those steps."""
         clock = self._clock
-        applied, steps = agreed, 0
+        applied = agreed
+        steps = 0
         if window is not None and self._is_on:
             self._missed.count(window, is_last=clock.at_end)
             applied, steps = self._make_up(agreed, interval)

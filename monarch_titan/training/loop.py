@@ -453,7 +453,8 @@ class TrainLoop(BaseLoop):
     def _commit(self, result: SyncResult) -> None:
         """Apply the request of a committed outer step, report it, and begin the next window."""
         first_batch = self.data.first_batch
-        applied, made_up = result.agreed, 0
+        applied = result.agreed
+        made_up = 0
         if result.steps_to_repeat:
             self.clock.repeat_window(result.steps_to_repeat, has_edits=result.has_edits)
         else:

@@ -255,7 +255,7 @@ class TrainLoopHooks:
     # A step ----------------------------------------------------------------------------------------------------------
 
     def _called_by_loop(self, train_step: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-        """Enclose the loop's call of ``train_step``, whoever has written that method."""
+        """Enclose the loop's call of ``train_step``, including a subclass's override."""
         rank = self._rank
         if self._phase in Phase.STEP or not rank.is_built:
             return train_step(*arguments, **keywords)
