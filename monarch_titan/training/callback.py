@@ -79,7 +79,8 @@ class Callback:
 
     def log(self, **values: float) -> None:
         """Log custom metrics at the current step to the events, the run's page and the trackers."""
-        adapter_of(self.trainer).log(**values)
+        rank = adapter_of(self.trainer)
+        (rank if rank.is_plain else self.trainer).log(**values)  # a subclass of MonarchTrainer may override it
 
     def end_all(self) -> None:
         """End all replicas after the next outer step, with a final checkpoint. The run then counts as finished."""

@@ -9,6 +9,7 @@ import torch
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.trainer import Trainer
 
+from monarch_titan import Callback
 from monarch_titan.control.events import CodeWarning, OuterStep, ReplicaFailed, ReplicaFinished, SourceUsed
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.titan.compat import owner
@@ -118,6 +119,18 @@ def test_what_a_loop_freezes_after_its_load_stays_frozen_through_a_healing(run, 
     run.train(CHECKPOINTS, "training.steps=16", *options)
     assert len(run.events(ReplicaFailed)) == 1
     assert torch.equal(run.replicas[0].model.embedding, Reference().weights["embedding"])
+
+
+class Logs(Callback):
+    def on_step(self):
+        self.log(answer=42)
+
+
+def test_metrics_of_a_callback_reach_the_log_of_a_subclass(run, subclass):
+    seen = []
+    subclass(type("Tracks", (MonarchTrainer,), {"log": lambda _, **values: seen.append(values)}))
+    run.train(ALONE, "training.steps=4", f"monarch.callbacks=[{__name__}.Logs]")
+    assert seen == [{"answer": 42}] * 4
 
 
 class NeverAsks(MonarchTrainer):
