@@ -394,6 +394,7 @@ def _loaded_config(
     from monarch_titan.config.loader import find, load_given, names_model
     from monarch_titan.config.pretrained_defaults import setting_line
     from monarch_titan.host.forkserver_early import early_server_for
+    from monarch_titan.options.data import spelling_of
     from monarch_titan.options.given import NO_EFFECT, REPLACES, located
     from monarch_titan.titan.configuration.names import current_name
 
@@ -412,7 +413,7 @@ def _loaded_config(
         if notes:
             for note in loaded.notes:
                 print(f"{PROGRAM}: {note}", file=sys.stderr)
-        with located(loaded.rows, given.source, current_name):
+        with spelling_of(given), located(loaded.rows, given.source, current_name):
             yield loaded.config
 
 

@@ -14,6 +14,7 @@ from monarch_titan.cli.imports import importing_libraries
 from monarch_titan.config import legacy
 from monarch_titan.config.loader import LoadedConfig, load_given
 from monarch_titan.errors import ConfigError, UnknownOption, WrongKey, options_in
+from monarch_titan.options.data import as_spelled
 from monarch_titan.options.given import (
     OptionStatus,
     SourcedValue,
@@ -47,6 +48,7 @@ GROUPS = (
         "training.num_tok",
     ),
     ("data", "hf_assets_path"),
+    ("validator.dataloader.", "validator.steps"),
 )
 """Beginnings of the options that are checked together, although a message does not name them all."""
 
@@ -101,7 +103,7 @@ def validate_options(given: SourcedValue) -> ValidationResult:
         known = known or [error]
         for each in [*known, *_further_errors(known, given, rows)]:
             rows = [_refused_by(row, each) for row in rows]
-            errors.append(str(each))
+            errors.append(as_spelled(str(each), given))
         rows = [_as_written(row, given) for row in rows]
     if loaded is None:
         none = {"config": None, "notes": [], "estimate": None, "host_error": ""}
@@ -117,7 +119,7 @@ def validate_options(given: SourcedValue) -> ValidationResult:
     data = [*start.data.lines, *start.data.sample.splitlines()]
     for each in [failure, *_further_errors([failure], given, rows)] if failure else ():
         rows = [_refused_by(row, each) for row in rows]
-        errors = errors + str(each).splitlines()
+        errors = errors + as_spelled(str(each), given).splitlines()
     found = {"notes": notes, "data": data, "estimate": estimate, "host_error": host_error}
     return ValidationResult(dialect=dialect, config=config, rows=rows, errors=errors, **found)
 

@@ -1,7 +1,6 @@
 """The settings for ``torchtitan.model`` that follow its data: the length for chats, and the schedule of one pass.
 
 A new run measures its data. A resumed run takes the values of its checkpoint, so added files only raise its limit.
-Any other job keeps its length, and is refused if that would cost chats.
 """
 
 from __future__ import annotations
@@ -11,13 +10,12 @@ import math
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan.data.documents import DATASET_PATH
 from monarch_titan.data.inventory import take_inventory
 from monarch_titan.data.reading.sampling import MeasuredDocument, measure, sequences_in
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.sources import readable
 from monarch_titan.errors import ConfigError
-from monarch_titan.resume.data import RunData, local_sources
+from monarch_titan.resume.data import local_sources
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration.names import manual_name
 from monarch_titan.titan.configuration.stored_options import stored_value
@@ -30,9 +28,7 @@ if TYPE_CHECKING:
 SEQ_LEN = "training.seq_len"
 
 NEGLIGIBLE = 0.01
-"""The share of the answers' tokens below which long chats are skipped."""
-
-SURE_ROWS = 10
+"""The share of the chats, and of their answers' tokens, below which long ones are skipped."""
 
 STEP_TOKENS = 8192
 """The tokens of a rank's step on a GPU. A longer sequence makes each step larger, and the steps of a pass fewer."""
@@ -57,8 +53,8 @@ class DataFit:
     def length(self, default: int, context: int) -> tuple[int, str] | None:
         """Return a sequence length and its reason, if ``default`` does not do.
 
-        Raises ConfigError if too many chats are longer than ``context``, the model's limit, or if a few would set a
-        length that suits no others.
+        It is at most ``context``, the model's limit. Raises ConfigError if a few chats would set a length that suits
+        no others.
         """
         kept = self.kept(SEQ_LEN)
         if kept and installed.titan_options(self._config).loads_data_position:
@@ -67,10 +63,6 @@ class DataFit:
         length = kept or default
         while length < context and _share_beyond(chats, length) >= NEGLIGIBLE:
             length = min(2 * length, context)
-        if lost := _sure_loss(chats, length):
-            rule = f"hold chats that fit the model's {context:,} tokens"
-            ways = f"shorten them, take another model, or skip them with training.seq_len={context}"
-            raise ConfigError.must(DATASET_PATH, rule, f"{lost}: {ways}")
         if length > max(STEP_TOKENS, kept or default):
             _require_many_long(chats, length)
         return None if length == default else (length, f"for the long chats; the model allows {context:,}")
@@ -91,30 +83,17 @@ class DataFit:
             if not any(source.path for source in sources):
                 return []
             inventory = take_inventory(sources)
-            corpora = inventory.chats
-            if self.is_one_pass:
-                listed = ((sources[each.number], each) for each in inventory.manifest if each.number is not None)
-                corpora = [Corpus.of(source.path, source.options, each) for source, each in listed if each.entries]
+            listed = ((sources[each.number], each) for each in inventory.manifest if each.number is not None)
+            corpora = [Corpus.of(source.path, source.options, each) for source, each in listed if each.entries]
+            if not self.is_one_pass:
+                tables = (each for each in corpora if not each.files[0].has_tokens and each.holds_ids())
+                corpora = [*inventory.chats, *tables]
             if not corpora or (tokenizer := build_tokenizer(config)) is None:
                 return []
             with readable(f"{section}.dataset_path"):
                 return [document for corpus in corpora for document in measure(corpus, tokenizer)]
         except ConfigError:  # the checks of every command report it, with its file and line
             return []
-
-
-def require_whole_chats(config: MonarchTrainer.Config, data: RunData, *, is_users_length: bool) -> None:
-    """Raise ConfigError if new chats would be lost to the template, or to a length that the user has not chosen."""
-    for corpus, check in data.new_chats.items():
-        check.require_fitting_template()
-        if is_users_length or not check.has_long_chats or (tokenizer := build_tokenizer(config)) is None:
-            continue
-        with readable(corpus.options.option):
-            chats = [each for each in measure(corpus, tokenizer) if each.answers]
-        if lost := _sure_loss(chats, data.seq_len):
-            rule = f"be set if the chats of {corpus.path} are longer than its default"
-            ways = f"raise it to train them, or skip them with {SEQ_LEN}={data.seq_len}"
-            raise ConfigError.must(SEQ_LEN, rule, f"none, with {lost}: {ways}")
 
 
 def has_users_length(original: MonarchTrainer.Config, chosen: Collection[str]) -> bool:
@@ -130,21 +109,11 @@ def has_users_length(original: MonarchTrainer.Config, chosen: Collection[str]) -
 
 
 def _share_beyond(chats: list[MeasuredDocument], length: int) -> float:
-    """Return the share of the answers' tokens in chats that are longer than a sequence."""
-    total = sum(each.weight * each.answers for each in chats)
-    return sum(each.weight * each.answers for each in chats if max(each.lengths) > length) / max(1, total)
-
-
-def _sure_loss(chats: list[MeasuredDocument], length: int) -> str:
-    """Describe the chats that are longer than a sequence, unless they may be negligible."""
+    """Return the share of the chats that are longer than a sequence, or that of their answers' tokens if it is more."""
     longer = [each for each in chats if max(each.lengths) > length]
-    share = _share_beyond(chats, length)
-    total = sum(each.weight * each.answers for each in chats)
-    # A few rows of a sample may stand for far more tokens than the source has of their kind.
-    is_frequent = len(longer) >= SURE_ROWS and share >= 2 * NEGLIGIBLE
-    if not (is_frequent or sum(each.answers for each in longer) >= NEGLIGIBLE * total > 0):
-        return ""
-    return f"{share:.0%} of the answers' tokens in chats of up to {max(max(each.lengths) for each in longer):,} tokens"
+    rows = sum(each.weight for each in longer) / max(1, sum(each.weight for each in chats))
+    tokens, all_tokens = (sum(each.weight * each.answers for each in some) for some in (longer, chats))
+    return max(rows, tokens / max(1, all_tokens))
 
 
 def _require_many_long(chats: list[MeasuredDocument], length: int) -> None:

@@ -27,6 +27,7 @@ from monarch_titan.config.recipes.hydra_syntax import with_hidden_variables
 from monarch_titan.config.sources import COMMAND_LINE, YAML, gather, with_overrides
 from monarch_titan.config.wrong_table import suggesting_other_tables
 from monarch_titan.errors import ConfigError, UnknownOption, WrongKey, message_of
+from monarch_titan.options.data import spelling_of
 from monarch_titan.options.given import (
     NO_EFFECT,
     OptionStatus,
@@ -123,7 +124,7 @@ def load_given(given: SourcedValue) -> LoadedConfig:
             new = f"{option.rpartition('.')[0]}.{RENAMED[option]}" if option in RENAMED else ""
             hint = f"did you mean {new}?" if new else "delete it: its default always applies."
             raise UnknownOption(f"unknown option {option}; {hint}", option=option, where=item.where)
-    with suggesting_other_tables(given):
+    with spelling_of(given), suggesting_other_tables(given):
         return _loaded(given)
 
 

@@ -33,6 +33,7 @@ from monarch_titan.resume.previous import given_url, previous_in
 from monarch_titan.stored.config import read_config
 from monarch_titan.titan import installed
 from monarch_titan.titan.configuration import names
+from monarch_titan.titan.configuration.stored_options import stored_value
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.hf.architecture import PublishedArchitecture
 
@@ -47,6 +48,7 @@ REMAT = "activation_checkpoint.mode"
 TOTAL_STEPS = "lr_scheduler.total_steps"
 FLOOR = "lr_scheduler.min_lr_factor"
 COPIES = "monarch.recovery.copy_interval"
+ONE_PASS = "dataloader.infinite", False, "one pass over the data"
 
 CONTINUED_LR = 0.06
 """The learning rate times the model's width, for a model that is already trained."""
@@ -110,6 +112,10 @@ def choose(given: SourcedValue, build: Callable[[SourcedValue], MonarchTrainer.C
     with on_chosen_devices(config.monarch):
         cpu = config.monarch.scheduler == "local" and not config.monarch.target_gpu and upstream.accelerator() is None
     stored = _stored(config, given)
+    one_pass = [_row(ONE_PASS)] if _makes_one_pass(config, given, stored) else []
+    if one_pass:
+        given = with_settings(given, one_pass)
+        config = build(given)
     saving = with_settings(given, [_row(("checkpoint.enable", True, ""))])  # 0.4 has no checkpoint options before that
     data = DataFit(build(saving) if stored else config, stored)
     offered = [*_training(config, given, data, cpu=cpu), *_saving(config, given, cpu=cpu), *_replicas(config, cpu=cpu)]
@@ -122,7 +128,15 @@ def choose(given: SourcedValue, build: Callable[[SourcedValue], MonarchTrainer.C
         rows = list({row.new: row for row in (*rows, *new)}.values())
     if not _is_set(given, "activation_checkpoint"):
         rows.append(_row(_remat(config.monarch, with_settings(given, rows), build, cpu=cpu)))
-    return rows
+    return one_pass + rows
+
+
+def _makes_one_pass(config: MonarchTrainer.Config, given: SourcedValue, stored: dict[str, Any]) -> bool:
+    """Return whether to end with the user's local files. A resumed run does as it has done."""
+    data = installed.titan_options(config).data
+    if data.name != "local_text" or not (data.path or data.sources) or _is_set(given, ONE_PASS[0]):
+        return False
+    return stored_value(stored, ONE_PASS[0]) is False if stored else not _is_set(given, "training.steps")
 
 
 def with_settings(given: SourcedValue, rows: list[OptionStatus]) -> SourcedValue:

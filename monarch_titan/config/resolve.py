@@ -18,6 +18,7 @@ from monarch_titan.config.outer_momentum import drop_outer_momentum
 from monarch_titan.config.program import complete
 from monarch_titan.options.overlay import check_types
 from monarch_titan.options.sections import SECTIONS
+from monarch_titan.resume.data import local_loaders
 from monarch_titan.resume.previous import previous_of
 from monarch_titan.titan import installed
 from monarch_titan.titan.user_code.calls import fit_to_replica
@@ -64,6 +65,8 @@ def resolve(
         notes += validate_at_outer_steps(config)
     if options.seed is None and not torchrun:
         options.seed = 0  # replicas must start equal, and TorchTitan would draw a different seed for each
+    for data in local_loaders(config):
+        data.loader.place_in(data.section, options.seed or 0)
     if config.monarch.save_inner_optimizer == "auto":
         config.monarch.save_inner_optimizer = "once"
     kept = keep_options(config, previous, routing=not torchrun)

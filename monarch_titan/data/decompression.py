@@ -127,10 +127,6 @@ class TextContent:
         self._encoding = encoding
         self.damage = ""
         """The reason why the stream ended early, once a read has reached that point."""
-        self.fails_at_end = False
-        """Whether that point is among the last bytes, as in a file that is being written."""
-        self.lost = 0
-        """The stored bytes after that point."""
         self.used = 0
         """The stored bytes that a stream has passed."""
         self._opened = OpenFile(file.path)
@@ -143,14 +139,16 @@ class TextContent:
 
     def read(self, offset: int, size: int) -> bytes:
         """Return ``size`` bytes from ``offset`` on, or fewer at the end."""
-        if self.size is not None:
+        if self.size is None:
+            self._fill(offset, size)
+        elif self._chunks is None:
             return read_range(self._file, offset, size, self._opened)
-        self._fill(offset, size)
-        return bytes(self._buffer[:size])
+        return bytes(self._buffer[offset - self._start : offset - self._start + size])
 
-    def is_unreadable(self) -> bool:
-        """Return whether damage comes before any text."""
-        return not self.read(0, 1) and bool(self.damage)
+    def keep_whole(self, limit: int) -> None:
+        """Hold an intact stream of up to ``limit`` bytes in memory, so that it can be read in any order."""
+        if self.size is None and (length := self.length(0, limit + 1)) <= limit and not self.damage:
+            self.size = length
 
     def length(self, offset: int, limit: int) -> int:
         """Return the length in bytes, up to a limit. A stream keeps what it has from ``offset`` on."""
@@ -200,8 +198,6 @@ class TextContent:
             self.damage = f"cannot be decompressed to its end: {str(error).rstrip('.')}"
             if "too much memory" in str(error):
                 self.damage = "has a window above 128 MiB: recompress it with zstd -dc --long=31 FILE | zstd -o NEW"
-        self.fails_at_end = stored.offset == self._file.size
-        self.lost = self._file.size - self.used
 
 
 def _decoder(start: bytes, encoding: str) -> codecs.IncrementalDecoder | None:

@@ -8,7 +8,7 @@ import json
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeAlias
 
 from monarch_titan.data.chat_messages import NotForTraining
 from monarch_titan.data.chat_rows import (
@@ -35,9 +35,11 @@ TO_CHANGE_DATA = "to change data, set checkpoint.exclude_from_loading to ['datal
 ANSWER_MARK = "answer_mark"
 """The variable that a chat template renders at both ends of each ``{% generation %}`` block."""
 
-# Maximum share of broken documents among those read, and the minimum count that the share is applied to.
-MAX_BROKEN_SHARE = 0.1
-MIN_DOCUMENTS = 1000
+MOST_SKIPPED = 0.02
+"""The share of a new source's checked rows that may be unusable."""
+
+IGNORED = -100
+"""The label of a position that does not count in the loss."""
 
 MAX_WARNINGS = 64
 """The maximum number of distinct warnings that are reported about the rows of a source."""
@@ -68,10 +70,12 @@ class UnusableDocument:
     where: str
     why: str
     broken: bool = True
-    """Whether the document is malformed rather than empty. Many datasets contain empty documents."""
+    """False if it is empty, or if its own label or weights exclude it. Many datasets have such rows."""
     is_chat: bool = False
     is_too_long: bool = False
     """Whether it is a chat that a longer sequence would hold."""
+    is_damage: bool = False
+    """Whether it stands for the unreadable rest of a stream."""
 
     @property
     def is_unwanted(self) -> bool:
@@ -86,7 +90,24 @@ Tokens: TypeAlias = "list[numpy.ndarray]"
 """Token ids, int64, with one array for each stretch in which a token predicts the next."""
 
 
-Document: TypeAlias = "str | ChatRow | Tokens | UnusableDocument"
+@dataclass(frozen=True, slots=True)
+class LabelledIds:
+    """A row of tokens of which only some count in the loss. Like a chat, it is never cut."""
+
+    where: str
+    inputs: numpy.ndarray
+    labels: numpy.ndarray
+    done = 1
+    """As in ``LabelledChat``: it is one sequence."""
+
+    def fitted(self, seq_len: int) -> LabelledIds | UnusableDocument:
+        if len(self.inputs) <= seq_len:
+            return self
+        why = f"has labels for {len(self.inputs)} tokens, more than training.seq_len ({seq_len})"
+        return UnusableDocument(self.where, why, is_too_long=True)
+
+
+Document: TypeAlias = "str | ChatRow | Tokens | LabelledIds | UnusableDocument"
 
 
 class TextChunk(NamedTuple):
@@ -119,6 +140,23 @@ class FileChunks(DocumentChunks, Protocol):
         """Name the place of a chunk in its file."""
 
 
+class SourceRules(NamedTuple):
+    """The rules that a source keeps for the whole run, because its positions depend on them."""
+
+    order: Literal["shuffled", "files", ""] = ""
+    """Empty in a source that was begun before version 0.9.0. That follows its files in the first epoch, and shuffles
+    the later ones. It also adds BOS and EOS to each text, prefers a column of text to ``input_ids``, and reads no
+    card."""
+    seed: int = 0
+    buffer: int = 0
+    """The bytes of a shuffled source that a reader may hold."""
+    block: int = 0
+    """The bytes that must be held at once to shuffle its largest file."""
+
+
+EARLIER_RULES = SourceRules()
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ReadOptions:
     """The settings for reading the files of one source."""
@@ -127,7 +165,9 @@ class ReadOptions:
     """The option that names the files, for messages."""
     encoding: str = UTF_8
     dtype: str | None = None
-    text_field: str = "text"
+    field: str | None = None
+    """The user's ``text_field``."""
+    rules: SourceRules = EARLIER_RULES
     chats: bool = True
     """Whether rows with messages are read. A source that an older version has begun keeps skipping them."""
     skips_incomplete: bool = True
@@ -141,6 +181,10 @@ class ReadOptions:
     """The run's ``dump_folder``, which is never data."""
     on_unused: Callable[[list[str]], None] | None = None
     """Called with the other fields of each row that is read as plain text, unless they are empty."""
+
+    @property
+    def text_field(self) -> str:
+        return self.field or "text"
 
     @property
     def held_out(self) -> bool:
@@ -181,6 +225,8 @@ class DocumentBlock:
     """Returns the bytes that each document counts as, if that is known."""
     where: Callable[[int], str] = lambda _: "start"
     """Names the place of a document in its file."""
+    memory: int = 0
+    """Its bytes, in a stream."""
 
     def document_sizes(self) -> Sequence[int]:
         return [0] * self.documents if self.sizes is None else self.sizes()
@@ -193,9 +239,9 @@ class DataFile(Protocol):
     """Number of blocks; None for a stream, whose blocks must be read in order."""
 
     @property
-    def lost(self) -> int:
-        """Stored bytes after the damage that has ended a stream."""
-        return 0
+    def damage(self) -> str:
+        """The reason why a stream has ended early, once that point has been read."""
+        return ""
 
     def block(self, index: int, line: int | None = None) -> DocumentBlock | None:
         """Return a block, or None after a stream's last one. ``line`` is the number of earlier lines, if known."""
@@ -254,6 +300,8 @@ class MendedText(str):
     """A plain text in which a few bytes were no characters. ``where`` names its file."""
 
     where: str
+    defect: UnusableDocument
+    """The result of a strict reading."""
 
 
 def read_text(content: bytes, encoding: str, where: str) -> str | UnusableDocument:
@@ -265,6 +313,7 @@ def read_text(content: bytes, encoding: str, where: str) -> str | UnusableDocume
         return text
     mended = MendedText(_plain(replaced))
     mended.where = where
+    mended.defect = text
     return mended
 
 

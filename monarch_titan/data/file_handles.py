@@ -6,7 +6,7 @@ import os
 import weakref
 from collections import deque
 
-MOST_OPEN = 64
+MOST_OPEN = 256
 """Files that a process keeps open. A mixture may have thousands of sources."""
 
 

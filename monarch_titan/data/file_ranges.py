@@ -68,6 +68,11 @@ class FileRange(NamedTuple):
         return self.format == "text" and self.size <= WHOLE_TEXT and not self.compressed
 
 
+def weight_of(file: FileRange, size: int) -> int:
+    """Return about the bytes of text in a file, so that the formats of one source get fair shares."""
+    return size * (3 if file.compressed else 2 if file.format == "parquet" else 1)
+
+
 def suffixes(name: str) -> tuple[str, str]:
     """Return the lower-case suffixes of a file's format and of its compression, which may be empty."""
     stem, last = os.path.splitext(name.lower())

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from rich.filesize import decimal
 
-from monarch_titan.data.chat_rows import MESSAGES, PAIRS, ChatRow
+from monarch_titan.data.chat_rows import MESSAGES, PAIRS, chat_field
 from monarch_titan.data.documents import TO_CHANGE_DATA
 from monarch_titan.data.file_ranges import suffixes
 from monarch_titan.data.reading.text_files import Corpus
+from monarch_titan.data.selection.ambiguity import much_ignored, refusal
 from monarch_titan.data.selection.changes import SourceAtStart, holds, list_again, list_new
-from monarch_titan.data.selection.copies import ReadFile, compare_copies, refuse_twins
-from monarch_titan.data.selection.listing import FileListing, list_files
+from monarch_titan.data.selection.listing import FileListing, IgnoreReason, list_files
 from monarch_titan.data.selection.manifest import ListedSource, ManifestEntry
 from monarch_titan.data.selection.search import absolute
 from monarch_titan.data.sources import ConfiguredSource, readable
@@ -26,8 +25,6 @@ from monarch_titan.runtime.plurals import plural
 SHOWN_REASONS = 4
 SHOWN_FOLDERS = 6
 SHOWN_KEYS = 12
-
-COMPARED_ROWS = 10
 
 QUESTIONS = (*PAIRS.values(), "question")
 
@@ -46,8 +43,10 @@ class DataInventory:
     warnings: list[str] = field(default_factory=list)
     chats: list[Corpus] = field(default_factory=list)
     """The sources that begin with chats, which only the tokenizer can check."""
-    new_chats: list[Corpus] = field(default_factory=list)
-    """Those of them that the run has not begun. Validation data is never among them."""
+    marks: dict[tuple[int, int], str | None] = field(default_factory=dict)
+    """``ManifestEntry.mark`` of each file -> the path of a source that has it."""
+    left_out: list[str] = field(default_factory=list)
+    """Those of the warnings that tell of files which a resumed run does not take."""
     first_ids: dict[str, Counter[int]] = field(default_factory=dict)
     """The first file of each source of flat token arrays -> how often each id occurs at its start."""
 
@@ -56,43 +55,44 @@ def take_inventory(
     sources: Sequence[ConfiguredSource],
     before: Sequence[ListedSource] = (),
     *,
-    compares_copies: bool = False,
-    compared: Collection[tuple[int, int]] = (),
+    check_rows: Callable[[Corpus], None] = lambda _: None,
+    is_accepted: bool = False,
 ) -> DataInventory:
-    """List the files, check their permissions and headers, and sample their content. Raises ConfigError.
+    """List the files, check their permissions and headers, and sample their content.
+
+    Raises ConfigError if a new source breaks a rule. A new file of an earlier source that does so is only left out,
+    so that it stops no queued job. Each later start judges it again.
 
     Args:
         before: the manifest of the checkpoint to resume from.
-        compares_copies: whether to compare copies and namesakes with their originals, which reads them whole.
-        compared: the ``ListedSource.copies`` of other dataloaders.
+        check_rows: raises ConfigError for new files with too many unusable rows.
+        is_accepted: whether an earlier start has accepted the sources. Validation data is not in its manifest.
     """
     listings = _Listings(sources)
     numbers = _match(before, listings)
     pairs = [*zip(before, numbers, strict=True), *((None, n) for n in range(len(sources)) if n not in numbers)]
+    removed = [earlier for earlier, number in pairs if earlier is not None and number is None]
     inventory = DataInventory(manifest=[], lines=[], owners={}, first_files=[])
-    read: list[ReadFile] = []
     for earlier, number in pairs:
         if number is None or not sources[number].weight:
             source = earlier or ListedSource(path=listings.path(number or 0))
             inventory.manifest.append(replace(source, number=number))
+            inventory.marks.update((entry.mark, source.path) for entry in source.entries)
             reason = "it is not among the sources any more" if number is None else "its weight is 0"
             inventory.lines.append(f"data: {source.path or 'the standard library'} is not read: {reason}")
             continue
-        options = sources[number].options
-        with readable(options.option):
-            listed = _list(sources[number], earlier, listings, number)
-            is_new = earlier is None or not earlier.entries
-            known = 0 if is_new else len(listed.source.entries) - listed.added
-            _refuse_known(sources[number], listed.source.entries[known:], (e for e in before if e is not earlier))
-            _add(inventory, sources[number], replace(listed, source=replace(listed.source, number=number)), known)
-            if compares_copies:  # it is slow, so it comes after the other checks
-                last = inventory.manifest[-1]
-                files = last.files()
-                passed = *last.copies, *compared
-                copies = compare_copies(listed.listing, files, options, compared=passed, resumes=not is_new)
-                inventory.manifest[-1] = replace(last, copies=copies)
-                read += (ReadFile(file, options, index >= known) for index, file in enumerate(files))
-    refuse_twins(read)
+        source = sources[number]
+        with readable(source.options.option):
+            if earlier is None or not earlier.entries:
+                listed = _new_source(source, listings[number], check_rows, is_accepted=is_accepted)
+            else:
+                listed = list_again(earlier, source.path, source.options)
+                _refuse_known(source, listed.source.entries[len(earlier.entries) :], removed)
+                listed = _with_usable_files(source, listed, check_rows, inventory.left_out)
+            if problem := much_ignored(listed.listing, sum(entry.size for entry in listed.source.entries)):
+                inventory.left_out.append(f"data: {source.path} has {problem}, which are not read")
+            _add(inventory, source, replace(listed, source=replace(listed.source, number=number)))
+    inventory.warnings.extend(inventory.left_out)
     return inventory
 
 
@@ -130,9 +130,14 @@ def _match(before: Sequence[ListedSource], listings: _Listings) -> list[int | No
     def read(candidates: Iterable[int]) -> Iterator[int]:
         return (number for number in candidates if number in free and listings.sources[number].weight)
 
+    def is_moved(source: ListedSource, listing: FileListing) -> bool:
+        # Beside a source with the weight 0, some of its files are a source of their own.
+        is_part = by_path[source.path] and {file.path for file in listing.files} < {f.path for f in source.files()}
+        return not is_part and holds(listing, source)
+
     searches = (
         lambda source: read(by_path[source.path]),
-        lambda source: (number for number in read(free) if holds(listings[number], source)),
+        lambda source: (number for number in read(free) if is_moved(source, listings[number])),
         lambda source: (number for number in by_path[source.path] if number in free),
         lambda source: read(free if source.number is not None and source.entries else ()),
     )
@@ -145,7 +150,7 @@ def _match(before: Sequence[ListedSource], listings: _Listings) -> list[int | No
 
 
 def _refuse_known(source: ConfiguredSource, new: list[ManifestEntry], others: Iterable[ListedSource]) -> None:
-    """Raise ConfigError if a source's new files largely duplicate another source, and so would be trained again.
+    """Raise ConfigError if a source's new files largely duplicate a removed source, and so would be trained again.
 
     The limit is half of the new files' bytes or half of the other source's, whichever is smaller.
     """
@@ -158,57 +163,92 @@ def _refuse_known(source: ConfiguredSource, new: list[ManifestEntry], others: It
             raise source.options.error("gain no files that the run has read in another source", value)
 
 
-def _list(source: ConfiguredSource, earlier: ListedSource | None, listings: _Listings, number: int) -> SourceAtStart:
-    if earlier is None or not earlier.entries:
-        return list_new(source.path, listings[number], source.options)
-    return list_again(earlier, source.path, source.options)
+def _new_source(
+    source: ConfiguredSource, listing: FileListing, check_rows: Callable[[Corpus], None], *, is_accepted: bool
+) -> SourceAtStart:
+    options = source.options
+    if not (is_accepted and listing.files) and (error := refusal(source.path, listing, options)) is not None:
+        raise error
+    listed = list_new(source.path, listing, options)
+    corpus = Corpus.of(source.path, options, listed.source)
+    corpus.check(new=not is_accepted)
+    corpus.count(1)
+    if not is_accepted:
+        _check_new(corpus, check_rows)
+    return replace(listed, source=replace(listed.source, rules=corpus.measured_rules()))
 
 
-def _add(inventory: DataInventory, source: ConfiguredSource, listed: SourceAtStart, known: int) -> None:
+def _check_new(corpus: Corpus, check_rows: Callable[[Corpus], None]) -> None:
+    options = corpus.options
+    if (
+        options.field is None
+        and options.rules.order
+        and not corpus.begins_with_chats()
+        and (chats := chat_field(corpus.unused_keys()))
+    ):
+        option = options.beside("text_field")
+        rule = f'be set if rows have both "text" and "{chats}"'
+        value = f'none for {corpus.path!r}: "{MESSAGES}" trains the answers of the chats, and "text" the plain texts'
+        raise ConfigError.must(option, rule, value)
+    check_rows(corpus)
+
+
+def _with_usable_files(
+    source: ConfiguredSource, listed: SourceAtStart, check_rows: Callable[[Corpus], None], warnings: list[str]
+) -> SourceAtStart:
+    """Return a resumed source without those of its added files that break a rule."""
+    whole = listed.source
+    errors = []
+
+    def corpus_of(entries: list[ManifestEntry]) -> Corpus:
+        return Corpus.of(source.path, source.options, replace(whole, entries=entries, counts=[], first_sizes=[]))
+
+    def usable(entries: list[ManifestEntry]) -> list[ManifestEntry]:
+        try:
+            with readable(source.options.option):
+                (corpus := corpus_of(entries)).check()
+                _check_new(corpus, check_rows)
+        except ConfigError as error:
+            if half := len(entries) // 2:
+                return usable(entries[:half]) + usable(entries[half:])
+            errors.append(error.message.replace(source.options.option, "it", 1))
+            listed.listing.ignored[os.path.join(whole.root, entries[0].name)] = IgnoreReason.REFUSED, entries[0].size
+            return []
+        return entries
+
+    known = whole.entries[: len(whole.entries) - listed.added]
+    corpus_of(known).check(new=False)
+    added = usable(whole.entries[len(known) :]) if listed.added else []
+    if not errors:
+        return listed
+    warnings.append(f"data: {source.path} has {plural(len(errors), 'new file')} that the run leaves out: {errors[0]}")
+    counts = [*whole.counts[:-1], len(known + added)] if added else whole.counts[:-1]
+    return replace(listed, source=replace(whole, entries=known + added, counts=counts), added=len(added))
+
+
+def _add(inventory: DataInventory, source: ConfiguredSource, listed: SourceAtStart) -> None:
     options = source.options
     found = listed.listing.found
     corpus = Corpus.of(source.path, options, listed.source)
-    corpus.check(known)
     root = os.path.realpath(found.root)
     for file in corpus.files:
-        real = found.links.get(file.path) or os.path.join(root, found.name(file.path))
-        if (owner := inventory.owners.setdefault(real, options.option)) != options.option:
-            raise options.error(f"share no file with {owner}", repr(file.path))
+        inventory.owners.setdefault(
+            found.links.get(file.path) or os.path.join(root, found.name(file.path)), options.option
+        )
+    inventory.lines.append(_describe(source, listed))
+    marks = {entry.mark for entry in listed.source.entries}
+    if not inventory.marks.keys().isdisjoint(marks):
+        other = next(path for mark, path in inventory.marks.items() if mark in marks)
+        inventory.lines.append(f"data: {source.path} shares files with {other}, so their rows are trained again")
+    inventory.marks.update(dict.fromkeys(marks, source.path))
     inventory.manifest.append(listed.source)
     if ids := corpus.first_ids():
         inventory.first_ids[corpus.files[0].path] = ids
     inventory.first_files.append(corpus.files[0].path)
-    inventory.lines.append(_describe(source, listed))
     if corpus.begins_with_chats():
         inventory.chats.append(corpus)
-        if not (known or options.held_out):
-            inventory.new_chats.append(corpus)
-    elif unused := corpus.unused_keys():
-        # The keys are always named, but most corpora have metadata beside "text", which needs no warning.
-        may_be_answer = options.text_field != "text" or any(question in unused for question in QUESTIONS)
-        if (as_chats := _unread_chats(source, listed.source)) is None:
-            lines = inventory.warnings if may_be_answer else inventory.lines
-            lines.append(_describe_unused(source, unused))
-            return
-        if not (known or options.held_out) and options.text_field == "text" and _has_only_titles(corpus, as_chats):
-            rule = 'hold chats without a field "text" that lacks their answers'
-            remedy = f'to train the chats, set {options.beside("text_field")} = "{MESSAGES}"'
-            remedy += "; to train only the texts, remove the chats' fields"
-            raise options.error(rule, f"{source.path!r}: {remedy}")
-        inventory.warnings.append(_describe_unread_chats(source))
-
-
-def _has_only_titles(as_text: Corpus, as_chats: Corpus) -> bool:
-    """Return whether most of the first rows have a text that is shorter than their chat's last message."""
-    rows = itertools.islice(zip(as_text.documents(), as_chats.documents(), strict=False), COMPARED_ROWS)
-    pairs = [(text, chat) for text, chat in rows if isinstance(text, str) and isinstance(chat, ChatRow)]
-    return 2 * sum(len(text) < len(chat.messages[-1]["content"].strip()) for text, chat in pairs) > len(pairs)
-
-
-def _describe_unread_chats(source: ConfiguredSource) -> str:
-    options = source.options
-    remedy = f'to train their answers after their questions, set {options.beside("text_field")} = "{MESSAGES}"'
-    return f'chats: {source.path}: only the field "{options.text_field}" is read, as plain text; {remedy}'
+    elif options.field != "text" and not set(QUESTIONS).isdisjoint(unused := corpus.unused_keys()):
+        inventory.warnings.append(_describe_unused(source, unused))
 
 
 def _describe_unused(source: ConfiguredSource, keys: list[str]) -> str:
@@ -218,18 +258,8 @@ def _describe_unused(source: ConfiguredSource, keys: list[str]) -> str:
         names += f" and {len(keys) - SHOWN_KEYS} more"
     remedy = 'if it answers a question, call the two fields "prompt" and "completion"'
     if options.text_field != "text":
-        remedy += f", and remove {options.beside('text_field')}"
+        remedy += ", and remove text_field"
     return f'data: {source.path}: "{options.text_field}" is read as plain text, without {names}; {remedy}'
-
-
-def _unread_chats(source: ConfiguredSource, listed: ListedSource) -> Corpus | None:
-    """Return the first file as chats, if rows that are read as text also have that shape."""
-    try:
-        first_file = replace(listed, entries=listed.entries[:1], counts=[])
-        corpus = Corpus.of(source.path, replace(source.options, text_field=MESSAGES), first_file)
-        return corpus if corpus.begins_with_chats() else None
-    except ConfigError:  # a table without such columns
-        return None
 
 
 def _describe(source: ConfiguredSource, listed: SourceAtStart) -> str:
@@ -245,6 +275,8 @@ def _describe(source: ConfiguredSource, listed: SourceAtStart) -> str:
     first = {entry.mark: entry.name for entry in reversed(entries)}
     if source.path and (twins := [entry for entry in entries if first[entry.mark] != entry.name]):
         line += f", where {first[twins[0].mark]} looks like a duplicate of {twins[0].name}{_others(len(twins))}"
+    if (listed.source.rules.order == "shuffled") != (source.options.rules.order == "shuffled"):
+        line += ", in the order with which it began"
     if listed.added:
         added_bytes = sum(entry.size for entry in entries[-listed.added :])
         line += f", {plural(listed.added, 'file')} new or longer ({decimal(added_bytes)})"

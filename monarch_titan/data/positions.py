@@ -7,7 +7,7 @@ to one reader: a document, or enough of its chunks for four sequences. A part ha
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Self
 
@@ -104,6 +104,40 @@ class ReaderCursor:
     def rest_of(self, span: FileSpan) -> FileSpan:
         """Return the unread part of the cursor's span."""
         return span._replace(low=min(max(span.low, self.low), span.high), left=self.left, place=self.place)
+
+
+@dataclass(kw_only=True, slots=True, eq=False)
+class Lane:
+    """One of the places at which a reader is in a source. Only a shuffled source has several."""
+
+    cursor: ReaderCursor = field(default_factory=ReaderCursor)
+    done: float = 0.0
+    """The weight of the chunks before the cursor's."""
+    pace: float = 0.0
+    """The weight of each ``ReaderCursor.token`` of that chunk."""
+    chunks: Iterator[Any] = field(default_factory=lambda: iter(()))
+    """The chunks from the cursor on, each after a number for reports. They move the cursor."""
+    is_read: bool = False
+    """Set by whoever has found the end of ``chunks``."""
+
+    @classmethod
+    def of(cls, stored: Sequence[Any], epoch: int) -> Lane:
+        done, pace, span, token, low, left, file, where, *chunk = stored
+        place = {"span": span, "chunk": ChunkPlace(*chunk), "token": token, "file": file, "where": where}
+        return cls(cursor=ReaderCursor(epoch=epoch, low=low, left=left, **place), done=done, pace=pace)
+
+    def stored(self) -> tuple[Any, ...]:
+        at = self.cursor
+        return self.done, self.pace, at.span, at.token, at.low, at.left, at.file, at.where, *at.chunk
+
+    @property
+    def progress(self) -> float:
+        return self.done + self.pace * self.cursor.token
+
+    def alone(self) -> Iterator[Lane]:
+        """Give a reader's only lane every turn."""
+        while not self.is_read:
+            yield self
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

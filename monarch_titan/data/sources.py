@@ -9,7 +9,7 @@ from collections.abc import Generator, Sequence
 from dataclasses import dataclass, replace
 
 from monarch_titan.data.decompression import UTF_8
-from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions
+from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions, SourceRules
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from monarch_titan.options.given import require
@@ -19,6 +19,10 @@ SOURCES = "dataloader.sources"
 MAX_SOURCES = 2000
 """Each process that reads keeps a few MB for each source of text."""
 
+BUFFER = 2**26
+ALL_BUFFERS = 2**29
+"""The bytes that a reader may hold to shuffle one source, and all of them."""
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ConfiguredSource:
@@ -27,6 +31,13 @@ class ConfiguredSource:
     path: str | None
     weight: float
     options: ReadOptions
+
+
+def new_rules(seed: int | None, sources: int) -> SourceRules:
+    """Return the rules for each of a dataloader's new sources. Without a seed, they keep the order of their files."""
+    if seed is None:
+        return SourceRules("files")
+    return SourceRules("shuffled", seed, min(BUFFER, ALL_BUFFERS // max(1, sources)))
 
 
 def configured(path: str | None, sources: Sequence[Source], options: ReadOptions) -> list[ConfiguredSource]:
@@ -44,7 +55,8 @@ def configured(path: str | None, sources: Sequence[Source], options: ReadOptions
     require(len(sources) <= MAX_SOURCES, name, f"have at most {MAX_SOURCES} entries", len(sources))
     for number, source in enumerate(sources):
         require(0 <= source.weight < math.inf, f"{name}.{number}.weight", "be finite and at least 0", source.weight)
-        own = {key: value for key in ("encoding", "dtype", "text_field") if (value := getattr(source, key))}
+        given = {"encoding": source.encoding, "dtype": source.dtype, "field": source.text_field}
+        own = {key: value for key, value in given.items() if value}
         _check_encoding(f"{name}.{number}.encoding", own.get("encoding", UTF_8))
         own = replace(options, option=f"{name}.{number}.path", **own)
         result.append(ConfiguredSource(path=source.path, weight=source.weight, options=own))

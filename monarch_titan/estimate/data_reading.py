@@ -6,9 +6,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from monarch_titan.data.decompression import UTF_8, TextContent
-from monarch_titan.data.file_ranges import FileRange, suffixes
+from monarch_titan.data.file_ranges import FileRange, suffixes, weight_of
 from monarch_titan.data.formats.json_array import is_json_array
-from monarch_titan.data.reading.division import weight_of
 
 TOKENIZED_PER_SECOND = 1e6
 IDS_PER_SECOND = 2e7

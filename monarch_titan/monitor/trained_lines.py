@@ -62,7 +62,7 @@ def token_lines(run: RunState) -> list[str]:
     line = f"{trained:,} tokens trained" + (f" since step {first.resumed}" if first.resumed else "")
     planned = sum(_step_tokens(start) * max(0, end - start.resumed - _added(start)) for start, end in spans)
     planned += _step_tokens(run) * max(0, run.steps - run.step)
-    if run.finished is not None and trained < planned:
+    if run.finished is not None and trained < planned and not (run.started and run.started.steps_are_limit):
         causes = ", ".join(_causes(run))
         line += f", {planned - trained:,} fewer than the planned {planned:,}" + (f": {causes}" if causes else "")
     if not first.tokens_before:

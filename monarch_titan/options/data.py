@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import re
+from collections.abc import Generator
 from dataclasses import dataclass, field
 from typing import Literal
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import SourcedValue, merge, nested
+from monarch_titan.options.given import SourcedValue, lookup, merge, nested
 
 DType = Literal["uint16", "uint32", "int64"]
+
+SHORT_NAME = "data.sources"
+LONG_NAME = "dataloader.sources"
 
 
 @dataclass(kw_only=True, slots=True)
@@ -54,6 +60,24 @@ def with_dataloader_sources(given: SourcedValue) -> SourcedValue:
     for key, value in (("dataset", "local_text"), ("dataset_path", "null")):
         default = nested(key, dataclasses.replace(sources, value=value, text=None))
         tables["dataloader"] = merge(default, tables.get("dataloader", default))
+    spelled = dataclasses.replace(sources, legacy_name=SHORT_NAME)
     if isinstance(options := tables["dataloader"].value, dict):
-        tables["dataloader"] = dataclasses.replace(tables["dataloader"], value=options | {"sources": sources})
+        tables["dataloader"] = dataclasses.replace(tables["dataloader"], value=options | {"sources": spelled})
     return dataclasses.replace(given, value=tables)
+
+
+def as_spelled(text: str, given: SourcedValue) -> str:
+    """Return a message with the user's name for the sources."""
+    if getattr(lookup(given, LONG_NAME), "legacy_name", "") != SHORT_NAME:
+        return text
+    return re.sub(rf"(?<![\w.]){re.escape(LONG_NAME)}", SHORT_NAME, text)
+
+
+@contextlib.contextmanager
+def spelling_of(given: SourcedValue) -> Generator[None]:
+    """Apply ``as_spelled`` to a ConfigError."""
+    try:
+        yield
+    except ConfigError as error:
+        error.args = (as_spelled(str(error), given),)
+        raise

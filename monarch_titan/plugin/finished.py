@@ -16,7 +16,7 @@ from monarch_titan.config.toml_text import inline
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import lookup
 from monarch_titan.resume.checks import OF_ONE_START, changed_values
-from monarch_titan.resume.data import has_same_files
+from monarch_titan.resume.data import has_same_files, left_out_files
 from monarch_titan.stored.config import has_this_version, parse_config, read_config
 from monarch_titan.stored.ending import success_in_events
 from monarch_titan.titan import installed
@@ -189,7 +189,7 @@ def _way_to_more_data(config: MonarchTrainer.Config, point: ResumePoint, changed
     if installed.titan_options(config).data.infinite:
         return ""
     if (is_same := has_same_files(config, point)) is not None:
-        return "add data" if is_same else ""
+        return "add data" + "".join(f" ({line})" for line in left_out_files(config, point)) if is_same else ""
     # Only the ranks can see another dataloader's data.
     has_other_data = any(name.startswith("dataloader.") and not name.endswith(OF_READING) for name in changed)
     return "" if has_other_data or _has_more_steps(config, point) else "add data and raise training.steps"

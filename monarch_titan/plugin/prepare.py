@@ -346,6 +346,7 @@ def _run_started(
         step_tokens=step_tokens,
         step_batches=options.step_batches,
         data_ends=not options.data.infinite,
+        steps_are_limit=not options.data.infinite and "training.steps" in config.torchtitan.origins.for_model,
         has_outer_steps=config.fault_tolerance.enable,
         planned_step_tokens=0 if (share := config.torchtitan.start.step_share) == 1 else round(step_tokens / share),
     )

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.step_files import CheckpointCorrupt
 from monarch_titan.config.checks import check, check_here, check_outcome
-from monarch_titan.config.fit_data import has_users_length, require_whole_chats
+from monarch_titan.config.fit_data import has_users_length
 from monarch_titan.config.resolve import resolve, with_checkpoints
 from monarch_titan.config.vocabulary import use_trained_tokenizer
 from monarch_titan.config.writer import require_same_code, to_toml
@@ -116,8 +116,7 @@ class StartCheck:
         self.notes += use_trained_tokenizer(config, point)
         check_outcome(config, point)
         with _naming_what_has_acted(one_time.notes):
-            self.data = list_data(config, point, compares_copies=True)
-            require_whole_chats(config, self.data, is_users_length=has_users_length(self._original, self._chosen))
+            self.data = list_data(config, point, skips_long=has_users_length(self._original, self._chosen))
             self.resume_notes += keep_shards(config, point)
             self.checkpoint = adapt(config, saved, point)
         if not self._is_from_hub:

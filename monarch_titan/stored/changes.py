@@ -17,6 +17,8 @@ from monarch_titan.version import VERSION
 NEW_DEFAULTS = (
     ("compile", "model.local_compile", "model.local_compile_regions"),
     ("training.disable_cuda_graphs", "training.disable_accelerator_graphs"),
+    ("dataloader.text_field",),
+    ("validator.dataloader.text_field",),
     ("fault_tolerance.enable",),
     ("fault_tolerance.outer_optimizer.nesterov",),
     ("fault_tolerance.outer_optimizer.ramp_momentum",),

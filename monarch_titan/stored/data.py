@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from monarch_titan.data.documents import TO_CHANGE_DATA
+from monarch_titan.data.documents import EARLIER_RULES, TO_CHANGE_DATA
 from monarch_titan.data.file_ranges import FileRange, fingerprint
 from monarch_titan.data.selection.changes import listed_source
 from monarch_titan.data.selection.listing import list_files
@@ -68,7 +68,9 @@ def _listed(source: ConfiguredSource, saved: str | int) -> ListedSource | None:
     indexed = isinstance(saved, int)
     with readable(options.option):
         listing = list_files(path, options)
-        for found in [indexed_files(path)] if indexed else [released_files(path, options.dtype), listing.files]:
+        without_cards = list_files(path, replace(options, rules=EARLIER_RULES)).files
+        earlier = [released_files(path, options.dtype), without_cards, listing.files]
+        for found in [indexed_files(path)] if indexed else earlier:
             files = [FileRange(absolute(file.path), file.size, file.format) for file in found]
             if not files or not (indexed or fingerprint(files) == saved):
                 continue

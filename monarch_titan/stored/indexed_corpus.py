@@ -46,9 +46,6 @@ class IndexedCorpus:
         self.fingerprint = self._first[-1]
         """The number of documents, including unusable ones."""
 
-    def require_clear_path(self) -> None:
-        """Do nothing: a checkpoint has named the files."""
-
     def _index(self, file: FileRange) -> Iterator[_Entry]:
         if file.format == "jsonl":
             yield from self._index_lines(file)

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from monarch_titan.data.documents import Document, DocumentBlock
+from monarch_titan.data.positions import Lane
 from monarch_titan.data.reading.dealers import SampleTurns
 from monarch_titan.data.reading.span_reader import DocumentChunk, hashed
 from monarch_titan.data.reading.text_files import Corpus, shuffled
@@ -24,9 +25,6 @@ from monarch_titan.stored.indexed_corpus import IndexedCorpus
 
 class NumberedDocuments:
     """The ``DocumentDealer`` of such a source."""
-
-    has_little_damage = False
-    """A reader's documents are a fair sample."""
 
     def __init__(self, corpus: Corpus | IndexedCorpus, layouts: Sequence[Layout] = ()) -> None:
         self.corpus = corpus
@@ -61,7 +59,10 @@ class NumberedDocuments:
             self.cursor, skipped = earlier.start(*self._shard)
         return earlier.turns() if takes_turns else None, skipped
 
-    def chunks(self) -> Iterator[tuple[int, DocumentChunk]]:
+    def lanes(self) -> Iterator[Lane]:
+        return Lane(chunks=self._chunks()).alone()
+
+    def _chunks(self) -> Iterator[tuple[int, DocumentChunk]]:
         cursor = self.cursor
         for key, document in self._order.read(cursor, *self._shard):
             if (used := self._earlier.tokens_used(cursor)) is not None:
@@ -135,8 +136,6 @@ class _FileOrder:
                 cursor.block += 1
                 cursor.first += block.documents
                 cursor.line += block.lines
-            if file.lost:
-                self._corpus.note_lost(number, file.lost)
             cursor.file += 1
             cursor.block = 0
             cursor.line = 0

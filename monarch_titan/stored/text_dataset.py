@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from monarch_titan.data.documents import SourceRules
 from monarch_titan.data.file_ranges import fingerprint
 from monarch_titan.data.reading.dealers import DocumentDealer, PieceDealer, has_pieces
+from monarch_titan.data.reading.lanes import dealer_of
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.stored.data_files import indexed_files, released_files
@@ -20,10 +22,13 @@ class UpgradingTextDataset(LocalTextDataset):
     def dealer_of_position(self, dealer: DocumentDealer, position: Mapping[str, Any]) -> DocumentDealer:
         if not isinstance(corpus := dealer.corpus, Corpus):
             return dealer
+        if (rules := SourceRules(*position.get("rules", ()))) != corpus.options.rules:
+            corpus = corpus.with_rules(rules)
         if has_pieces(position):
-            return dealer if isinstance(dealer, PieceDealer) else PieceDealer(corpus, self._seq_len)
+            is_right = isinstance(dealer, PieceDealer) and dealer.corpus is corpus
+            return dealer if is_right else dealer_of(corpus, self._seq_len)
         files = _files_of_position(corpus, position)
-        if files is corpus and isinstance(dealer, NumberedDocuments):
+        if files is dealer.corpus and isinstance(dealer, NumberedDocuments):
             return dealer
         return NumberedDocuments(files, dealer.layouts if isinstance(dealer, NumberedDocuments) else ())
 

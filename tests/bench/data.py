@@ -36,7 +36,10 @@ from monarch_titan.titan.text_loader import LocalTextDataLoader
 from tests.bench.common import Tables
 from tests.support.data_files import jsonl, write_megatron
 
-BATCHES, TOKENS = 80, 8192
+BATCHES, TOKENS = 160, 8192
+IDS_FACTOR = 20
+"""Token files take so many times the batches, which they give that much faster."""
+
 RANKS = 8, 1024, 8192
 SHAPES = {"64 files of 400 MB": (64, 40), "8,192 files of 10 MB": (8192, 1), "1,100 files of 50 MB": (1100, 5)}
 """The number of files, and how often each has the 10 MB of text."""
@@ -115,10 +118,11 @@ def measure(folder: str, ending: str, ranks: int, tokenizer_path: str, *, is_our
     seconds, read = take(1)
     opened = []
     sys.addaudithook(lambda event, values: event == "open" and folder in str(values[0]) and opened.append(1))
-    ended, all_read = take(BATCHES)
+    count = BATCHES * (IDS_FACTOR if ending in (".npy", ".bin") else 1)
+    ended, all_read = take(count)
     growth = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 - memory) // 10**6
-    tokens = BATCHES * TOKENS
-    return Cost(tokens / (ended - seconds), (all_read - read) / tokens, len(opened) / BATCHES, seconds - began, growth)
+    tokens = count * TOKENS
+    return Cost(tokens / (ended - seconds), (all_read - read) / tokens, len(opened) / count, seconds - began, growth)
 
 
 def in_fork(*arguments, **keywords) -> Cost:
@@ -130,6 +134,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("formats", nargs="*", default=FORMATS, metavar="ENDING")
     parser.add_argument("--peer", type=int, nargs="*", default=[8, 1024], help="the ranks at which TorchTitan's runs")
+    parser.add_argument("--ranks", type=int, nargs="*", default=RANKS)
     given = parser.parse_args()
     tokenizer_path = snapshot_download("HuggingFaceTB/SmolLM2-135M", allow_patterns=["*.json"])
     texts = documents()
@@ -145,7 +150,7 @@ def main() -> None:
                 for first in list(Path(folder).iterdir()):
                     for number in range(1, count):
                         os.link(first, first.with_name(f"{number:05}{first.name[5:]}"))
-                for ranks in RANKS:
+                for ranks in given.ranks:
                     own = in_fork(folder, ending, ranks, tokenizer_path, is_ours=True)
                     has_peer = ending in BUILDERS and ranks in given.peer
                     peer = in_fork(folder, ending, ranks, tokenizer_path, is_ours=False) if has_peer else None

@@ -1,5 +1,6 @@
 """The controller's listing of data, and the reading of what it lists, without a whole configuration."""
 
+import functools
 import json
 import struct
 from itertools import accumulate, islice
@@ -10,8 +11,9 @@ import pyarrow.parquet as pq
 
 from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.inventory import take_inventory
+from monarch_titan.data.reading.row_check import require_usable
 from monarch_titan.data.selection.manifest import write_manifest
-from monarch_titan.data.sources import configured
+from monarch_titan.data.sources import configured, new_rules
 from monarch_titan.stored.data import upgraded_manifest
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
@@ -21,9 +23,12 @@ SEQ_LEN = 6
 """A sample is one document of ``numbered``."""
 
 
-def check_files(path, encoding="utf-8", sources=(), before=(), fingerprints=(), **options):
-    sources = configured(path and str(path), sources, ReadOptions(encoding=encoding, **options))
-    return take_inventory(sources, upgraded_manifest(before, fingerprints, sources), compares_copies=True)
+def check_files(path, encoding="utf-8", sources=(), before=(), fingerprints=(), seed=None, text_field=None, **options):
+    """List and check as a start does. Without a seed, new sources keep the order of their files."""
+    options = ReadOptions(encoding=encoding, field=text_field, **{"rules": new_rules(seed, len(sources))} | options)
+    sources = configured(path and str(path), sources, options)
+    check_rows = functools.partial(require_usable, tokenizer=ByteTokenizer, seq_len=SEQ_LEN)
+    return take_inventory(sources, upgraded_manifest(before, fingerprints, sources), check_rows=check_rows)
 
 
 def numbered(name, numbers):
@@ -62,8 +67,8 @@ def write_megatron(prefix, documents, dtype="uint16"):
 class Start:
     """One start of a run: the controller's listing, and the loaders of its shards."""
 
-    def __init__(self, run, path=None, sources=(), before=None, shards=1, fingerprints=(), **options):
-        listing = {name: options[name] for name in ("dtype", "text_field") if name in options}
+    def __init__(self, run, path=None, sources=(), before=None, shards=1, fingerprints=(), seed=None, **options):
+        listing = {name: options[name] for name in ("dtype", "text_field") if name in options} | {"seed": seed}
         manifest = before.inventory.manifest if before and not fingerprints else ()
         self.inventory = check_files(path, "utf-8", sources, manifest, fingerprints, run_folder=str(run), **listing)
         run.mkdir(exist_ok=True)

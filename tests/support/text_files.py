@@ -16,21 +16,28 @@ def check_dataset_path(path, encoding="utf-8"):
     check_files(path, encoding, [])
 
 
+def chunks_of(dealer):
+    """Yield the chunks of an epoch, one lane after the other."""
+    for lane in dealer.lanes():
+        yield from lane.chunks
+        lane.is_read = True
+
+
 def read(path, encoding="utf-8", *, epoch=0, reader=0, readers=1, **options):
     """Return the documents and chunks that a reader gets in an epoch, by their number."""
     dealer = PieceDealer(Corpus(str(path), encoding, **options), seq_len=1)
     dealer.begin(reader, readers)
     dealer.cursor.epoch = epoch
-    return dict(enumerate(chunk.content for _, chunk in dealer.chunks()))
+    return dict(enumerate(chunk.content for _, chunk in chunks_of(dealer)))
 
 
 def resumes_everywhere(path, **options):
     """Return the chunks of a source, after asserting that a reader continues with the same ones from each of them."""
     dealer = PieceDealer(Corpus(str(path), **options), seq_len=1)
-    states, chunks = zip(*((dealer.state_dict(), chunk.content) for _, chunk in dealer.chunks()), strict=True)
+    states, chunks = zip(*((dealer.state_dict(), chunk.content) for _, chunk in chunks_of(dealer)), strict=True)
     for number in range(max(0, len(states) - 20), len(states)):
         dealer.load_state_dict(states[number])
-        assert tuple(chunk.content for _, chunk in dealer.chunks()) == chunks[number:]
+        assert tuple(chunk.content for _, chunk in chunks_of(dealer)) == chunks[number:]
     return list(chunks)
 
 

@@ -19,9 +19,9 @@ def build(config, *, dp_rank=0, dp_world_size=1, seq_len=4, local_batch_size=1, 
 
 
 def loader(path, **options):
-    """Return a dataloader. The options are those of ``build`` and of its configuration."""
+    """Return a dataloader, by default in order. The options are those of ``build`` and of its configuration."""
     sizes = {name: options.pop(name) for name in build.__kwdefaults__.keys() & options.keys()}
-    return build(LocalTextDataLoader.Config(dataset_path=path, **options), **sizes)
+    return build(LocalTextDataLoader.Config(dataset_path=path, **{"shuffle": False} | options), **sizes)
 
 
 def lists(samples):

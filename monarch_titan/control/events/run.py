@@ -54,6 +54,8 @@ class RunStarted(Event):
     """False without fault tolerance; true in older files."""
     data_ends: bool = field(default=False, metadata={OPTIONAL: True})
     """Whether the run ends with its data, if that comes before ``steps``."""
+    steps_are_limit: bool = field(default=False, metadata={OPTIONAL: True})
+    """Whether ``steps`` is only a bound on one pass over the data, which the user has not set."""
     follows_change: bool = field(default=False, metadata={OPTIONAL: True})
     """Whether the command of the start before continues with this one, after a change of size."""
     planned_step_tokens: int = field(default=0, metadata={OPTIONAL: True})

@@ -35,11 +35,15 @@ from monarch_titan.data.chat.chat_marks import (
 )
 from monarch_titan.data.chat_messages import ASSISTANT, CALLS, REASONING, REASONING_KEYS, is_trained
 from monarch_titan.data.chat_rows import ChatRow
-from monarch_titan.data.documents import ANSWER_MARK, CHAT_TEMPLATE, MAX_WARNINGS, ReadOptions, UnusableDocument
+from monarch_titan.data.documents import (
+    ANSWER_MARK,
+    CHAT_TEMPLATE,
+    IGNORED,
+    MAX_WARNINGS,
+    ReadOptions,
+    UnusableDocument,
+)
 from monarch_titan.errors import ConfigError, reason_of
-
-IGNORED = -100
-"""The label of a position that does not count in the loss."""
 
 BLOCK_MARK = "\U0010fffd"
 """A character for private use, which shows the ends of the ``{% generation %}`` blocks."""
@@ -128,7 +132,7 @@ def label_chat(
             warnings.append(f"rows are trained without {text.kind} that the chat template leaves out")
         return _labelled(rendering, tokenizer, seq_len, len(chat.messages) - rendering.rest, warnings)
     except UnfitChat as error:
-        return UnusableDocument(where, str(error), broken=False, is_too_long=isinstance(error, _TooLong))
+        return UnusableDocument(where, str(error), is_too_long=isinstance(error, _TooLong))
     except Exception as error:  # noqa: BLE001 (a template can raise anything, which affects only this chat)
         if chat.has_system_column and not skips_incomplete:
             return _without_system_column(chat, tokenizer, seq_len, done)

@@ -39,11 +39,11 @@ class JsonArray(DataFile):
         self._options = options
         self._content = TextContent(file, options.encoding)
         self._blocks = enumerate(self._read())
-        self._lost = 0
+        self._damage = ""
 
     @property
-    def lost(self) -> int:
-        return self._lost
+    def damage(self) -> str:
+        return self._damage
 
     def block(self, index: int, line: int | None = None) -> DocumentBlock | None:
         return next((block for number, block in self._blocks if number == index), None)
@@ -69,9 +69,9 @@ class JsonArray(DataFile):
             else:
                 break
         if content.strip(b" \t\r\n,") != b"]":
-            self._lost = self._content.lost if self._content.size is None else self._content.size - offset
-            why = self._content.damage or f"is not JSON after its row {count}, so the rest of it is not read"
-            yield DocumentBlock(1, lambda _: UnusableDocument(repr(self._file.path), why))
+            self._damage = self._content.damage or f"is not JSON after its row {count}, so the rest of it is not read"
+            rest = UnusableDocument(repr(self._file.path), self._damage, is_damage=True)
+            yield DocumentBlock(1, lambda _: rest, place=(1.0, 1.0))
 
     def _block(self, rows: list[bytes], earlier: int, share: float) -> DocumentBlock:
         def where(row: int) -> str:
@@ -80,7 +80,8 @@ class JsonArray(DataFile):
         def read(row: int) -> Document:
             return parse_json_line(rows[row], f"{self._file.path!r} {where(row)}", self._options)
 
-        return DocumentBlock(len(rows), read, place=(share, share), sizes=lambda: list(map(len, rows)), where=where)
+        sizes = list(map(len, rows))
+        return DocumentBlock(len(rows), read, 0, (share, share), lambda: sizes, where, sum(sizes))
 
 
 def _whole_rows(content: bytes) -> tuple[list[bytes], int]:

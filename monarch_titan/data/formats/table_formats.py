@@ -14,6 +14,7 @@ from monarch_titan.data.chat_messages import parsed
 from monarch_titan.data.chat_rows import CHAT_FIELDS, MESSAGE_LISTS
 from monarch_titan.data.documents import (
     LONGEST_DOCUMENT,
+    TOKEN_BYTES,
     DataFile,
     Document,
     DocumentBlock,
@@ -23,15 +24,20 @@ from monarch_titan.data.documents import (
     too_long,
 )
 from monarch_titan.data.file_ranges import FileRange, first_bytes
+from monarch_titan.data.formats.token_rows import INPUT_IDS, id_columns, ids_of_row
 from monarch_titan.errors import reason_of
 
 
 def _columns(schema: Any, path: str, options: ReadOptions, ending: str) -> list[str]:
-    """Return the column of the text, or all that a chat may use. Raises ConfigError."""
+    """Return the column of the text, or all that a chat or a row of tokens may use. Raises ConfigError."""
     from pyarrow import types  # takes a quarter of a second, and the other formats do not need it
 
     name = options.text_field
     of_chats = [each for each in schema.names if each == name or each in CHAT_FIELDS]
+    has_text = name in schema.names or options.chat_field(schema.names)
+    prefers_ids = options.field is None and (options.rules.order or not has_text)
+    if INPUT_IDS in schema.names and (name == INPUT_IDS or prefers_ids):
+        return id_columns(schema, path, options)
     if options.chat_field(schema.names):
         return of_chats
     if name not in schema.names:
@@ -90,6 +96,8 @@ def _as_config_error(path: str, options: ReadOptions, name: str) -> Generator[No
 
 def _document(table: Any, row: int, all_names: list[str], where: str, options: ReadOptions) -> Document:
     """Return a row of a table that has only its ``_columns``, out of the file's ``all_names``."""
+    if INPUT_IDS in table.column_names:
+        return ids_of_row(table, row, where, options)
     fields: dict[str, Any] = dict.fromkeys(all_names, ...)
     for name, column in zip(table.column_names, table.columns, strict=True):
         try:
@@ -105,9 +113,12 @@ def _document(table: Any, row: int, all_names: list[str], where: str, options: R
 
 
 def _sizes(table: Any, options: ReadOptions) -> list[int]:
-    """Return the bytes of each row's text, or zeros if it has no plain one."""
+    """Return the bytes of each row's text or tokens, or zeros for chats."""
     from pyarrow import compute, types
 
+    if INPUT_IDS in table.column_names:
+        lengths = compute.call_function("list_value_length", [table.column(INPUT_IDS)])
+        return [TOKEN_BYTES * each for each in lengths.fill_null(0).to_pylist()]
     if options.text_field in table.column_names:
         column = table.column(options.text_field)
         tests = types.is_string, types.is_large_string, types.is_binary, types.is_large_binary
@@ -129,7 +140,8 @@ class ParquetRows(DataFile):
         # pandas writes an empty table without the types of its columns.
         self._names = _columns(schema, file.path, options, ".parquet") if metadata.num_rows else []
         self.columns = schema.names
-        fields = [schema.field(name) for name in self._names if name == options.text_field]
+        self.holds_ids = INPUT_IDS in self._names
+        fields = [schema.field(name) for name in self._names if name == options.text_field != INPUT_IDS]
         self.holds_text = not options.chat_field(self._names) and not any(
             each.name in MESSAGE_LISTS or each.type.num_fields or _is_json(each.type) for each in fields
         )
@@ -138,12 +150,15 @@ class ParquetRows(DataFile):
         self._first = list(itertools.accumulate(self.rows, initial=1))
         self.blocks: int | None = len(self.rows)
 
+    def group_sizes(self) -> list[int]:
+        """Return the uncompressed bytes of each row group."""
+        metadata: Any = self._metadata
+        return [max(1, metadata.row_group(index).total_byte_size) for index in range(len(self.rows))]
+
     @functools.cached_property
     def _ends(self) -> list[float]:
         """The share of the file before each row group, and 1."""
-        metadata: Any = self._metadata
-        sizes = (max(1, metadata.row_group(index).total_byte_size) for index in range(len(self.rows)))
-        ends = list(itertools.accumulate(sizes, initial=0))
+        ends = list(itertools.accumulate(self.group_sizes(), initial=0))
         return [each / max(1, ends[-1]) for each in ends]
 
     def blocks_between(self, low: float, high: float) -> range:
@@ -205,7 +220,13 @@ class ArrowRows(DataFile):
         self._first = 1
         self._passed = 0
         """The bytes of the batches before the present one."""
+        self._damage = ""
         self._batch = next(self._batches, None)
+        self.holds_ids = INPUT_IDS in self._names
+
+    @property
+    def damage(self) -> str:
+        return self._damage
 
     def _read(self) -> Iterator[Any]:
         from pyarrow import OSFile, ipc
@@ -228,8 +249,9 @@ class ArrowRows(DataFile):
                 self._batch = next(self._batches, None)
             except ValueError as error:  # a truncated file
                 self._batch = None
-                damage = UnusableDocument(repr(self._file.path), f"cannot be read to its end: {error.__cause__}")
-                return DocumentBlock(1, lambda _, damage=damage: damage) if self._index == index else None
+                self._damage = f"cannot be read to its end: {error.__cause__}"
+                rest = UnusableDocument(repr(self._file.path), self._damage, is_damage=True)
+                return DocumentBlock(1, lambda _, rest=rest: rest, place=(1.0, 1.0)) if self._index == index else None
         if self._batch is None:
             return None
         texts = self._batch.select(self._names)
@@ -242,6 +264,7 @@ class ArrowRows(DataFile):
             place=(share, share),
             sizes=lambda: _sizes(texts, self._options),
             where=lambda row: f"row {first + row}",
+            memory=self._batch.nbytes,
         )
 
     def check(self) -> None:

@@ -72,8 +72,8 @@ class CutText(DataFile):
         self.blocks = None if self._content.size is None else -(-self._content.size // TEXT_BLOCK)
 
     @property
-    def lost(self) -> int:
-        return self._content.lost
+    def damage(self) -> str:
+        return self._content.damage
 
     def block(self, index: int, line: int | None = None) -> DocumentBlock | None:
         if self.blocks is not None:
@@ -82,7 +82,8 @@ class CutText(DataFile):
         if index and not length:
             return None
         damage = self._content.damage if length <= TEXT_BLOCK else ""
-        return DocumentBlock(1, lambda _: UnusableDocument(self._where, damage) if damage else self._piece(index))
+        unreadable = UnusableDocument(self._where, damage, is_damage=True)
+        return DocumentBlock(1, lambda _: unreadable if damage else self._piece(index))
 
     @functools.cached_property
     def _whole(self) -> bytes | None:
@@ -129,8 +130,8 @@ class JsonLines(DataFile):
         self._returns = self._ends_in_returns()
 
     @property
-    def lost(self) -> int:
-        return self._content.lost
+    def damage(self) -> str:
+        return self._content.damage
 
     def _ends_in_returns(self) -> bool:
         """Return whether lines end in a bare carriage return, and the file would otherwise be one unusable line."""
@@ -193,7 +194,7 @@ class JsonLines(DataFile):
 
         def read(row: int) -> Document:
             if row == len(rows):
-                return UnusableDocument(self.where, damage)
+                return UnusableDocument(self.where, damage, is_damage=True)
             return parse_json_line(lines[rows[row]], f"{self.where} {where(row)}", self._options)
 
         def where(row: int) -> str:
@@ -202,9 +203,10 @@ class JsonLines(DataFile):
         def sizes() -> list[int]:
             return [len(lines[row]) for row in rows] + [0] * bool(damage)
 
-        stored = (offset, offset + sum(map(len, lines))) if self.blocks else (self._content.used,) * 2
+        memory = sum(map(len, lines))
+        stored = (offset, offset + memory) if self.blocks else (self._content.used,) * 2
         place = stored[0] / self._file.size, stored[1] / self._file.size
-        return DocumentBlock(len(rows) + bool(damage), read, len(lines), place, sizes, where)
+        return DocumentBlock(len(rows) + bool(damage), read, len(lines), place, sizes, where, memory)
 
     def check(self) -> None:
         require_usable_row(self, self._options, self._content)

@@ -18,12 +18,16 @@ import numpy
 from monarch_titan.data.documents import TOKEN_BYTES, DataFile, Document, DocumentBlock, ReadOptions, UnusableDocument
 from monarch_titan.data.file_handles import OpenFile
 from monarch_titan.data.file_ranges import LLM_C_HEADER, LLM_C_TYPES, FileRange, first_bytes
+from monarch_titan.data.formats.token_rows import unknown_id
 from monarch_titan.errors import ConfigError
 
 BLOCK_DOCUMENTS = 1024
 
 PIECE = 2**16
 """Approximate tokens of the pieces into which a flat array is cut. Each piece goes to one shard."""
+
+SHUFFLED_PIECE = 2**13
+"""The same in a shuffled source, so that a small array is read at many places, too."""
 
 WHOLE_ARRAY = 2**20
 """Tokens up to which a flat array is one piece."""
@@ -43,13 +47,6 @@ MEGATRON_TYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
 def _read(file: OpenFile, dtype: numpy.dtype | str, offset: int, count: int) -> numpy.ndarray:
     """Return ``count`` integers from a byte offset as int64."""
     return numpy.frombuffer(file.read(offset, count * numpy.dtype(dtype).itemsize), dtype).astype(numpy.int64)
-
-
-def _defect(ids: numpy.ndarray, options: ReadOptions, where: str) -> UnusableDocument | None:
-    """Return the defect of ids that the embedding could not look up."""
-    if options.vocab_size is None or not len(wrong := ids[(ids < 0) | (ids >= options.vocab_size)]):
-        return None
-    return UnusableDocument(where, f"has the id {wrong[0]}, outside the vocabulary of {options.vocab_size} tokens")
 
 
 def _are_halves(ids: numpy.ndarray, vocab_size: int | None) -> bool:
@@ -146,7 +143,7 @@ class MegatronTokens(DataFile):
         if not 0 <= start <= end <= self._size:
             return UnusableDocument(where, "has a damaged entry in the index")
         ids = _read(self._ids, self._dtype, start, (end - start) // self._dtype.itemsize)
-        return _defect(ids, self._options, where) or [ids]
+        return unknown_id(ids, self._options, where) or [ids]
 
     def check(self) -> None:
         _check_start(self, self._options)
@@ -207,7 +204,7 @@ class TokenArray(DataFile):
         count = min(BLOCK_DOCUMENTS, self._pieces - first)
         return DocumentBlock(
             count,
-            lambda row: self.piece(first + row, is_whole=not self.is_flat or self._pieces == 1),
+            lambda row: self.piece(first + row, PIECE if self.is_flat and self._pieces > 1 else None),
             place=(first / self._pieces, (first + count) / self._pieces),
             sizes=lambda: [self._shape[-1] * TOKEN_BYTES] * count,
             where=lambda row: f"row {first + row + 1}",
@@ -224,21 +221,21 @@ class TokenArray(DataFile):
     def _ids(self, first: int, count: int) -> numpy.ndarray:
         return _read(self._opened, self._dtype, self._start + first * self._dtype.itemsize, count)
 
-    def piece(self, number: int, *, is_whole: bool) -> Document:
-        """Return the documents in a whole row or array, or else in a piece of a flat array."""
-        if is_whole:
+    def piece(self, number: int, size: int | None) -> Document:
+        """Return the documents in a whole row or array, or in a piece of a flat array if that has a size."""
+        if size is None:
             offset = number * self._shape[-1]
             ids = self._ids(offset, self._shape[-1])
         else:
-            offset = number * PIECE
-            ids = self._ids(offset, min(2 * PIECE, self._shape[0] - offset))
+            offset = number * size
+            ids = self._ids(offset, min(2 * size, self._shape[0] - offset))
             # Neighbors share one token, so that a cut inside a long document loses no prediction.
-            start = self._first_end(ids[:PIECE]) if number else 0
-            ids = ids[start : PIECE + self._first_end(ids[PIECE:]) + 1]
+            start = self._first_end(ids[:size]) if number else 0
+            ids = ids[start : size + self._first_end(ids[size:]) + 1]
         ends = numpy.flatnonzero(ids == self._options.eos_id) + 1
         starts = [0, *(ends - 1 if self._separator_precedes else ends)]
         documents = [ids[start:end] for start, end in zip(starts, [*ends, None], strict=True)]
-        return _defect(ids, self._options, f"{self._path!r} after token {offset}") or documents
+        return unknown_id(ids, self._options, f"{self._path!r} after token {offset}") or documents
 
     @functools.cached_property
     def _separator_precedes(self) -> bool:
@@ -277,16 +274,16 @@ class TokenArray(DataFile):
 class FlatChunks:
     """A flat array as one document, whose chunks are its pieces."""
 
-    chunk_size = PIECE * TOKEN_BYTES
-
-    def __init__(self, array: TokenArray) -> None:
+    def __init__(self, array: TokenArray, options: ReadOptions) -> None:
         self._array = array
+        self._piece = SHUFFLED_PIECE if options.rules.order == "shuffled" else PIECE
+        self.chunk_size = self._piece * TOKEN_BYTES
 
     def count(self, present: int, limit: int) -> int:
-        return min(limit, -(-self._array.length // PIECE))
+        return min(limit, -(-self._array.length // self._piece))
 
     def read(self, index: int) -> Document:
-        return self._array.piece(index, is_whole=False)
+        return self._array.piece(index, self._piece)
 
     def where(self, index: int) -> str:
-        return f"token {index * PIECE}"
+        return f"token {index * self._piece}"

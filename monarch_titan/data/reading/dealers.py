@@ -6,17 +6,16 @@ readers *take turns* with the samples.
 
 from __future__ import annotations
 
-import functools
 import itertools
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 
-from monarch_titan.data.documents import CHUNK, MAX_BROKEN_SHARE, TO_CHANGE_DATA, ReadOptions, blocks_of
-from monarch_titan.data.positions import FileSpan, ReaderCursor, SourceDivision, part_size
-from monarch_titan.data.reading.damage import broken_share
-from monarch_titan.data.reading.division import EpochShares, weight_of
+from monarch_titan.data.documents import CHUNK, TO_CHANGE_DATA, ReadOptions, blocks_of
+from monarch_titan.data.file_ranges import weight_of
+from monarch_titan.data.positions import FileSpan, Lane, ReaderCursor, SourceDivision, part_size
+from monarch_titan.data.reading.division import EpochShares
 from monarch_titan.data.reading.span_reader import DocumentChunk, SpanReader, chunks_in_part
 from monarch_titan.data.reading.text_files import Corpus
 
@@ -32,8 +31,6 @@ class SourceFiles(Protocol):
 
     options: ReadOptions
     path: str | None
-
-    def require_clear_path(self) -> None: ...
 
     @property
     def fingerprint(self) -> str | int: ...
@@ -69,7 +66,7 @@ class DocumentDealer(Protocol):
 
     @property
     def is_at_end(self) -> bool:
-        """Whether ``chunks`` has finished the cursor's epoch."""
+        """Whether ``lanes`` has finished the cursor's epoch."""
 
     @property
     def is_rest_of_epoch(self) -> bool:
@@ -80,18 +77,14 @@ class DocumentDealer(Protocol):
         """How often files had been added when the cursor's file was listed."""
 
     @property
-    def has_little_damage(self) -> bool:
-        """Whether a reader that has met many broken documents has only been unlucky."""
-
-    @property
     def where(self) -> str:
         """The cursor's document, for messages."""
 
     def begin(self, reader: int, readers: int) -> tuple[SampleTurns | None, int]:
         """Become one of some readers. Returns their turns, if any, and the samples that this has skipped."""
 
-    def chunks(self) -> Iterator[tuple[int, DocumentChunk]]:
-        """Yield the chunks from the cursor to the end of its epoch, each with a number for reports, and move it."""
+    def lanes(self) -> Iterator[Lane]:
+        """Yield the lane whose turn it is, until all lanes of the cursor's epoch are read."""
 
     def next_epoch(self) -> None: ...
 
@@ -112,6 +105,8 @@ def has_pieces(state: Mapping[str, Any]) -> bool:
 class PieceDealer:
     """The dealer that ``data.reading.division`` describes."""
 
+    shares = EpochShares
+
     def __init__(self, corpus: Corpus, seq_len: int, division: SourceDivision | None = None) -> None:
         self.corpus = corpus
         division = division or SourceDivision()
@@ -119,10 +114,11 @@ class PieceDealer:
         self._reader = 0
         self._readers = 1
         self._takes_turns = False
-        self.cursor = self._first_cursor()
+        self._first_state = {"epoch": min(division.unread, default=max(0, division.epoch - 1))}
+        self._restore(self._first_state)
 
-    def _first_cursor(self) -> ReaderCursor:
-        return ReaderCursor(epoch=min(self._division.unread, default=max(0, self._division.epoch - 1)))
+    def _restore(self, state: Mapping[str, Any]) -> None:
+        self.cursor = ReaderCursor.of(state)
 
     @property
     def is_at_end(self) -> bool:
@@ -136,10 +132,6 @@ class PieceDealer:
     def addition(self) -> int:
         return self.corpus.addition_of(self.cursor.file)
 
-    @functools.cached_property
-    def has_little_damage(self) -> bool:
-        return broken_share(self.corpus) <= MAX_BROKEN_SHARE
-
     @property
     def where(self) -> str:
         return f"{self.corpus.files[self.cursor.file].path!r} {self.cursor.where}"
@@ -151,12 +143,15 @@ class PieceDealer:
             self._reader = reader
             self._readers = readers
             return None, 0
-        if not (division.start and self.cursor == self._first_cursor()):
+        if not (division.start and self.cursor == ReaderCursor.of(self._first_state)):
             return SampleTurns(division.turns), 0
-        self.cursor = ReaderCursor.of(division.start)
+        self._restore(division.start)
         return SampleTurns(division.turns), division.start["samples"]
 
-    def chunks(self) -> Iterator[tuple[int, DocumentChunk]]:
+    def lanes(self) -> Iterator[Lane]:
+        return Lane(chunks=self._chunks()).alone()
+
+    def _chunks(self) -> Iterator[tuple[int, DocumentChunk]]:
         cursor = self.cursor
         cursor.ended = 0
         epoch = EpochShares(self.corpus, self._division, cursor.epoch, self._readers)
@@ -167,15 +162,15 @@ class PieceDealer:
         cursor.ended = len(self.corpus.files)
 
     def next_epoch(self) -> None:
-        self.cursor = ReaderCursor(epoch=self.cursor.epoch + 1)
+        self._restore({"epoch": self.cursor.epoch + 1})
 
     def state_dict(self) -> dict[str, Any]:
-        own = {"part": self._division.part, "turns": self._takes_turns}
+        own = {"part": self._division.part, "turns": self._takes_turns, "rules": tuple(self.corpus.options.rules)}
         return self.cursor.state_dict() | own | {"files": self.corpus.fingerprint, "bytes": self.corpus.first_bytes}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if not state:
-            self.cursor = self._first_cursor()
+            self._restore(self._first_state)
             return
         corpus = self.corpus
         corpus.resume_from(state["files"])
@@ -184,7 +179,7 @@ class PieceDealer:
             raise corpus.options.error(rule, f"{corpus.first_bytes} ({TO_CHANGE_DATA})")
         self._division = replace(self._division, part=state["part"])  # under torchrun, seq_len may have changed
         self._takes_turns = state["turns"]
-        self.cursor = ReaderCursor.of(state)
+        self._restore(state)
 
     def stretches(self, first: Sequence[Mapping[str, Any]], last: Sequence[Mapping[str, Any]]) -> list[str]:
         pairs = zip(map(ReaderCursor.of, first), map(ReaderCursor.of, last), strict=True)
@@ -234,9 +229,10 @@ def _parts_of(corpus: Corpus, number: int, part: int) -> Iterator[tuple[int, flo
 
 
 def redivided(
-    corpus: Corpus, division: SourceDivision, states: Sequence[Mapping[str, Any]], seq_len: int
+    dealer: PieceDealer, division: SourceDivision, states: Sequence[Mapping[str, Any]], seq_len: int
 ) -> SourceDivision:
-    """Return what is left for other readers, given the saved state of each present one, which may be empty."""
+    """Return what is left for other readers, given a new dealer and the state of each present one, or none."""
+    corpus = dealer.corpus
     part = part_size(seq_len)
     division = replace(division, reshardings=division.reshardings + 1)
     if not (begun := [state for state in states if state]):
@@ -251,13 +247,13 @@ def redivided(
         if part == division.part and start.get("samples", 0) < max(map(max, turns.earlier)):
             return replace(division, turns=turns.earlier, start=dict(start))
         states = [start]
-    first = PieceDealer(corpus, seq_len, division).cursor
-    cursors = [ReaderCursor.of(state) if state else first for state in states]
-    end = max(division.epoch, *(cursor.epoch + 1 for cursor in cursors))
+    states = [state or {"epoch": dealer.cursor.epoch} for state in states]
+    epochs = [state["epoch"] for state in states]
+    end = max(division.epoch, max(epochs) + 1)
     unread: dict[int, list[FileSpan]] = {}
-    for epoch in range(min(cursor.epoch for cursor in cursors), end):
-        behind = {reader: cursor for reader, cursor in enumerate(cursors) if cursor.epoch <= epoch}
-        if spans := EpochShares(corpus, division, epoch, len(cursors)).unread(behind):
+    for epoch in range(min(epochs), end):
+        behind = {reader: state for reader, state in enumerate(states) if state["epoch"] <= epoch}
+        if spans := dealer.shares(corpus, division, epoch, len(states)).unread(behind):
             unread[epoch] = spans
     return SourceDivision(
         part=part, reshardings=division.reshardings, epoch=end, unread=unread, files=len(corpus.files)

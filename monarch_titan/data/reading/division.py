@@ -6,7 +6,8 @@ The files of an epoch are laid end to end, and cut into *pieces* of equal size, 
     files     [ a.jsonl          ][ b.txt ][ c.jsonl.gz       ]
     pieces    [ reader 0  ][ reader 1  ][ reader 0 ][ reader 1 ]
 
-Epoch 0 follows the listed files. Later epochs shuffle the files and the pieces. Files that a later start has added
+That keeps the order of the listed files. ``data.reading.lanes`` deals the pieces of a shuffled source. One that was
+begun before version 0.9.0 shuffles the files and the pieces of its later epochs. Files that a later start has added
 follow the earlier ones in every epoch, so they move no position.
 
 A run that resumes with other readers lays the unread spans end to end in the same way. Positions in checkpoints depend
@@ -18,10 +19,10 @@ from __future__ import annotations
 import bisect
 import itertools
 import random
-from collections.abc import Iterator, Mapping
-from typing import NamedTuple
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
 
-from monarch_titan.data.file_ranges import FileRange
+from monarch_titan.data.file_ranges import FileRange, weight_of
 from monarch_titan.data.positions import NOT_BEGUN, FileSpan, ReaderCursor, SourceDivision, SpanCut
 from monarch_titan.data.reading.text_files import Corpus, shuffled
 
@@ -48,18 +49,13 @@ class DealtShare(NamedTuple):
     span: FileSpan
 
 
-def weight_of(file: FileRange, size: int) -> int:
-    """Return about the bytes of text in a file, so that the formats of one source get fair shares."""
-    return size * (3 if file.compressed else 2 if file.format == "parquet" else 1)
-
-
-def _is_stream(file: FileRange) -> bool:
+def is_stream(file: FileRange) -> bool:
     return file.compressed or file.format == "arrow"
 
 
 def _is_read_in_bulk(file: FileRange) -> bool:
     """Return whether each reader of a file may have to read all of it. One row group may be a whole file."""
-    return _is_stream(file) or file.format == "parquet"
+    return is_stream(file) or file.format == "parquet"
 
 
 class EpochShares:
@@ -77,14 +73,17 @@ class EpochShares:
             self._lines.append(division.unread.get(epoch, []))
             # Added files are not repeated in each epoch of which a rest is left.
             groups = [each for each in groups if each.start >= division.files and epoch == division.epoch - 1]
-        self._lines += [[FileSpan(group[index]) for index in shuffled(len(group), epoch or None)] for group in groups]
+        self._is_mixed = bool(epoch) and not corpus.options.rules.order
+        seed = epoch if self._is_mixed else None
+        self._lines += [[FileSpan(group[index]) for index in shuffled(len(group), seed)] for group in groups]
         self._ends = [list(itertools.accumulate(map(self._weight, line), initial=0)) for line in self._lines]
-        self._rounds = [self._count_rounds(line, ends[-1]) for line, ends in zip(self._lines, self._ends, strict=True)]
+        self._pieces = [self._count_pieces(line, ends[-1]) for line, ends in zip(self._lines, self._ends, strict=True)]
+        """Those of one reader in each line."""
 
     def _weight(self, span: FileSpan) -> int:
         return max(1, round(self._weights[span.file] * (span.high - span.low) * span.left))
 
-    def _count_rounds(self, line: list[FileSpan], total: int) -> int:
+    def _count_pieces(self, line: list[FileSpan], total: int) -> int:
         whole = [self._weights[span.file] for span in line if _is_read_in_bulk(self._files[span.file])]
         smallest = max(SMALLEST_PIECE, PARTS_IN_PIECE * self._part, FILES_IN_PIECE * sum(whole) // max(1, len(whole)))
         return min(MOST_ROUNDS, max(1, total // self._readers // smallest))
@@ -93,24 +92,25 @@ class EpochShares:
         """Yield the shares of a reader in its order."""
         # A reader whose piece has no document in one epoch has another piece in the next.
         turn = (reader + (random.Random(self._epoch).randrange(self._readers) if self._epoch else 0)) % self._readers
-        for line, rounds in enumerate(self._rounds):
-            for each in shuffled(rounds, f"{self._epoch} rounds" if self._epoch else None):
-                piece = each * self._readers + turn
-                yield from self._shares(line, self._edge(line, piece), self._edge(line, piece + 1))
+        for line, rounds in enumerate(self._pieces):
+            for each in shuffled(rounds, f"{self._epoch} rounds" if self._is_mixed else None):
+                yield from self._shares(line, each * self._readers + turn)
 
     def _edge(self, line: int, piece: int) -> int:
         """Return the weight of a line before a piece."""
         ends = self._ends[line]
-        pieces = self._rounds[line] * self._readers
+        pieces = self._pieces[line] * self._readers
         edge = ends[-1] * piece // pieces
         index = bisect.bisect_right(ends, edge) - 1
-        if edge == ends[-1] or not _is_stream(self._files[self._lines[line][index].file]):
+        if edge == ends[-1] or not is_stream(self._files[self._lines[line][index].file]):
             return edge
         sliver = min(ends[index + 1] - ends[index], ends[-1] // pieces) // SLIVER
         return next((each for each in ends[index : index + 2] if abs(each - edge) < sliver), edge)
 
-    def _shares(self, line: int, start: int, end: int) -> Iterator[DealtShare]:
+    def _shares(self, line: int, piece: int) -> Iterator[DealtShare]:
         ends = self._ends[line]
+        start = self._edge(line, piece)
+        end = self._edge(line, piece + 1)
         for index in range(bisect.bisect_right(ends, start) - 1, bisect.bisect_left(ends, end)) if start < end else ():
             first = max(0, start - ends[index])
             yield DealtShare(line, index, first, self._share(self._lines[line][index], first, end - ends[index]))
@@ -129,15 +129,14 @@ class EpochShares:
         )
         return span._replace(low=low, high=high, cuts=tuple(cuts.values()))
 
-    def unread(self, cursors: Mapping[int, ReaderCursor]) -> list[FileSpan]:
-        """Return what is left, given the cursor of each reader that has not gone on to a later epoch."""
+    def _rest(self, reader: int, state: Mapping[str, Any]) -> list[DealtShare]:
+        return shares_after(ReaderCursor.of(state), self.of(reader))
+
+    def unread(self, states: Mapping[int, Mapping[str, Any]]) -> list[FileSpan]:
+        """Return what is left, given the state of each reader that has not gone on to a later epoch."""
         shares = []
-        for reader, cursor in cursors.items():
-            is_here = cursor.epoch == self._epoch
-            own = list(itertools.islice(self.of(reader), cursor.span if is_here else 0, None))
-            if is_here and cursor.place != NOT_BEGUN:
-                own[0] = own[0]._replace(span=cursor.rest_of(own[0].span))
-            shares += own
+        for reader, state in states.items():
+            shares += self._rest(reader, state if state["epoch"] == self._epoch else {})
         spans: list[FileSpan] = []
         for _, of_one_span in itertools.groupby(sorted(shares), key=lambda each: (each.line, each.number)):
             first, *others = (each.span for each in of_one_span)
@@ -145,6 +144,14 @@ class EpochShares:
             for span in others:
                 spans[-1:] = _joined(spans[-1], span)
         return spans
+
+
+def shares_after(cursor: ReaderCursor, shares: Iterable[DealtShare]) -> list[DealtShare]:
+    """Return the part of some shares that a cursor has not passed."""
+    rest = list(itertools.islice(shares, cursor.span, None))
+    if cursor.place != NOT_BEGUN:
+        rest[0] = rest[0]._replace(span=cursor.rest_of(rest[0].span))
+    return rest
 
 
 def _joined(first: FileSpan, second: FileSpan) -> list[FileSpan]:

@@ -9,10 +9,12 @@ after a cut between ranks. The text stays the same.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Protocol
 
 import numpy
 
@@ -43,6 +45,34 @@ TRIED_CHARACTERS = 128
 
 Encode = Callable[[str], list[int]]
 """Returns the ids of a text, with the tokens that begin and end a document."""
+
+
+class Tokenizer(Protocol):
+    """The part of TorchTitan's tokenizers that the dataset uses."""
+
+    def encode(self, text: str, /, *, add_bos: bool, add_eos: bool) -> list[int]: ...
+
+
+class DocumentEncoder:
+    """Gives a text the tokens that begin and end a document. With ``adds_once``, only those that it lacks."""
+
+    def __init__(self, tokenizer: Tokenizer, *, adds_once: bool) -> None:
+        self._tokenizer = tokenizer
+        self._bos = self._spelling("bos") if adds_once else ()
+        self._eos = self._spelling("eos") if adds_once else ()
+
+    def _spelling(self, kind: str) -> tuple[str, ...]:
+        """Return the text that becomes a special token. A tokenizer may be set to split it."""
+        text = getattr(self._tokenizer, f"{kind}_token", None)
+        ids = self._tokenizer.encode(text, add_bos=False, add_eos=False) if isinstance(text, str) else []
+        return (str(text),) if getattr(self._tokenizer, f"{kind}_id", None) in ids else ()
+
+    def __call__(self, text: str | TextChunk) -> numpy.ndarray:
+        before, own, after, _ = TextChunk("", text, "") if isinstance(text, str) else text
+        has_bos = not before and own.startswith(self._bos)
+        has_eos = not after and own[-CONTEXT:].rstrip().endswith(self._eos)  # many templates end with a line break
+        encode = functools.partial(self._tokenizer.encode, add_bos=not has_bos, add_eos=not has_eos)
+        return tokenize(encode, text) if isinstance(text, str) else tokenize_chunk(encode, text)
 
 
 def tokenize(encode: Encode, text: str) -> numpy.ndarray:

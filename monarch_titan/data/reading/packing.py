@@ -13,11 +13,11 @@ the length of TorchTitan's RoPE cache, and attention masks find every document b
 
 A chat's sequence is not cut. If it does not fit, the sample ends with padding: a document of its own without labels.
 
-Nothing is buffered between samples, so the whole state is a cursor. Its size does not depend on the data, and resuming
-tokenizes only one chunk again.
+No token is buffered between samples, so the whole state is a cursor for each of the dealer's lanes. Its size does not
+depend on the data, and resuming tokenizes only one chunk of each lane again.
 
 An unusable document, such as a null value, is skipped and reported once. So is a document that has crashed its process
-twice during tokenization. If more than a tenth of the documents are broken, training fails.
+twice during tokenization.
 """
 
 from __future__ import annotations
@@ -26,25 +26,28 @@ import functools
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import numpy
 import torch
 
-from monarch_titan.data.chat.chats import IGNORED, LabelledChat, chat_tokenizer, label_chat
+from monarch_titan.data.chat.chats import LabelledChat, chat_tokenizer, label_chat
 from monarch_titan.data.chat_rows import ChatRow
 from monarch_titan.data.documents import (
-    MAX_BROKEN_SHARE,
-    MIN_DOCUMENTS,
+    IGNORED,
+    LabelledIds,
     MendedText,
     ReadOptions,
     TextChunk,
     Tokens,
     UnusableDocument,
 )
+from monarch_titan.data.positions import Lane
 from monarch_titan.data.reading.dealers import DocumentDealer
-from monarch_titan.data.reading.long_documents import tokenize, tokenize_chunk
+from monarch_titan.data.reading.long_documents import DocumentEncoder, Tokenizer
+from monarch_titan.data.reading.row_check import require_usable
 from monarch_titan.data.reading.skipped_rows import CrashMarker
+from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.errors import ConfigError, one_line
 
 MAX_EMPTY_EPOCHS = 1000
@@ -56,13 +59,10 @@ T = TypeVar("T")
 
 Sample: TypeAlias = tuple[dict[str, torch.Tensor], torch.Tensor]
 
+Unread: TypeAlias = tuple[numpy.ndarray | LabelledChat | LabelledIds, bool]
+"""Ids from the cursor on, or a sequence with labels, and whether they continue the ids before them."""
+
 logger = logging.getLogger(__name__)
-
-
-class Tokenizer(Protocol):
-    """The part of TorchTitan's tokenizers that the dataset uses."""
-
-    def encode(self, text: str, /, *, add_bos: bool, add_eos: bool) -> list[int]: ...
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -134,10 +134,6 @@ class PackedSource:
         """The tokens in this reader's samples, without the padding of texts."""
         self._padding = 0
         """That of the newest sample."""
-        self._usable = self._broken = 0
-        self._has_chats = False
-        self._number = 0
-        """That of the present document."""
         self.pads_last_piece = False
         self.max_documents: int | None = None
         """The pieces of documents after which the rest of a sample is padding."""
@@ -154,7 +150,11 @@ class PackedSource:
 
     def samples(self, reader: ReaderIdentity) -> Iterator[Sample]:
         """Yield a reader's samples, advancing the cursor past each sample first."""
-        self.dealer.corpus.require_clear_path()
+        corpus = self.dealer.corpus
+        if isinstance(corpus, Corpus) and corpus.is_unchecked:  # under torchrun, where no controller has checked it
+            corpus.require_clear_path()
+            if corpus.options.rules.order and not (reader.shard or corpus.options.held_out):
+                require_usable(corpus, lambda: self._tokenizer, self._seq_len)
         turns, skipped = self.dealer.begin(reader.shard, reader.num_shards)
         self._samples += skipped
         for sample in self._pack_documents(self._unread_ids(reader)):
@@ -163,7 +163,7 @@ class PackedSource:
                 self._tokens += self._seq_len - self._padding
                 yield sample
 
-    def _pack_documents(self, documents: Iterator[tuple[numpy.ndarray | LabelledChat, bool]]) -> Iterator[Sample]:
+    def _pack_documents(self, documents: Iterator[Unread]) -> Iterator[Sample]:
         pieces: list[TokenPiece] = []
         missing = self._seq_len
         is_chat = False
@@ -181,30 +181,28 @@ class PackedSource:
         for document, continues in documents:
             # The data may have ended here before files were added. Readers that take turns must all pad that sample.
             has_all_documents = len(pieces) == self.max_documents and not continues
-            if has_all_documents or (pieces and self._addition() != addition):
-                yield sample()
+            ends_sample = has_all_documents or (pieces and self._addition() != addition)
             addition = self._addition()
-            is_chat = isinstance(document, LabelledChat)
-            if isinstance(document, LabelledChat):
-                if len(document.inputs) > missing:
-                    yield sample()
-                pieces.append(TokenPiece(document.inputs, document.labels))
-                self.dealer.cursor.token = document.done
-                missing -= len(document.inputs)
-                if not missing or len(pieces) == self.max_documents:
-                    yield sample()
+            if ends_sample:
+                yield sample()
                 continue
-            start = 0
-            while take := min(len(document) - 1 - start, missing):
-                piece = TokenPiece(document[start : start + take], document[start + 1 : start + 1 + take])
+            is_chat = not isinstance(document, numpy.ndarray)
+            if isinstance(document, numpy.ndarray):
+                take = min(len(document) - 1, missing)
+                piece = TokenPiece(document[:take], document[1 : take + 1])
                 if continues and pieces:
                     piece = TokenPiece(*map(numpy.concatenate, zip(pieces.pop(), piece, strict=True)))
-                pieces.append(piece)
                 self.dealer.cursor.token += take
-                start += take
-                missing -= take
-                if not missing:
-                    yield sample()
+            elif (take := len(document.inputs)) <= missing:
+                piece = TokenPiece(document.inputs, document.labels)
+                self.dealer.cursor.token = document.done
+            else:
+                yield sample()
+                continue
+            pieces.append(piece)
+            missing -= take
+            if not missing or (is_chat and len(pieces) == self.max_documents):
+                yield sample()
         if pieces and (is_chat or self.pads_last_piece or len(pieces) == self.max_documents):
             yield sample()
 
@@ -212,86 +210,106 @@ class PackedSource:
         is_one_pass = self.pads_last_piece and not self.infinite
         return self.dealer.addition if is_one_pass else 0
 
-    def _unread_ids(self, reader: ReaderIdentity) -> Iterator[tuple[numpy.ndarray | LabelledChat, bool]]:
-        """Yield the ids of each chunk from the cursor on, if there are at least two, and whether they continue."""
+    def _unread_ids(self, reader: ReaderIdentity) -> Iterator[Unread]:
+        """Yield what is next at the cursor. Whatever the caller does not take, by moving that, comes again."""
         dealer = self.dealer
+        encoder = DocumentEncoder(self._tokenizer, adds_once=bool(self._options.rules.order))
         empty_epochs = 0
         while empty_epochs <= MAX_EMPTY_EPOCHS:
-            is_open = False  # the last ids are those of the chunk before
-            for self._number, (key, document, continues) in dealer.chunks():
-                is_open &= continues
-                if isinstance(document, ChatRow):
-                    for sequence in self._sequences(reader, key, document):
-                        empty_epochs = 0
-                        yield sequence, False
-                    continue
-                used = dealer.cursor.token
-                stretches = self._ids(reader, key, document)
-                for number, ids in enumerate(stretches):
-                    positions = max(0, len(ids) - 1)
-                    if used < positions:
-                        empty_epochs = 0
-                        yield ids[used:], is_open and not number
-                    used = max(0, used - positions)
-                is_open = bool(stretches) and len(stretches[-1]) > 1
+            begun: dict[Lane, Iterator[Unread | None]] = {}
+            for lane in dealer.lanes():
+                if lane not in begun:
+                    begun[lane] = self._of_lane(lane, reader, encoder)
+                # A lane's turn ends with a whole document or with a sample. So a position need not say whose it is.
+                samples = self._samples
+                for number, unread in enumerate(begun[lane]):
+                    if unread is None:
+                        break
+                    empty_epochs = 0
+                    yield unread if number else (unread[0], False)
+                    if self._samples != samples:
+                        break
+                else:
+                    lane.is_read = True
             if not self.infinite:
                 return
             empty_epochs += not dealer.is_rest_of_epoch
             dealer.next_epoch()
             if dealer.cursor.epoch == 1 and reader.shard == 0:
-                logger.info(f"All of {self._options.option} has been read; it is read again in random order.")
+                logger.info(f"All of {self._options.option} has been read; it is read again.")
         raise self._options.error(
             "hold documents of two tokens or more", f"none in shard {reader.shard} of {reader.num_shards}"
         )
+
+    def _of_lane(self, lane: Lane, reader: ReaderIdentity, encoder: DocumentEncoder) -> Iterator[Unread | None]:
+        """Yield the ids of a lane's chunks, if there are at least two, and None after each whole document."""
+        is_open = False  # the last ids are those of the chunk before
+        for number, (key, document, continues, weight, is_whole) in lane.chunks:
+            skip = functools.partial(self._skip, reader, number)
+            if isinstance(document, ChatRow | LabelledIds):
+                messages = len(document.messages) if isinstance(document, ChatRow) else 1
+                lane.pace = weight / messages
+                yield from self._sequences(reader, key, document, messages, skip)
+            else:
+                stretches = self._ids(reader, key, document, encoder, skip)
+                lengths = [max(0, len(ids) - 1) for ids in stretches]
+                lane.pace = weight / max(1, sum(lengths))
+                before = 0
+                for index, (ids, length) in enumerate(zip(stretches, lengths, strict=True)):
+                    while (used := self.dealer.cursor.token - before) < length:
+                        yield ids[used:], is_open and continues and not index
+                    before += length
+                is_open = bool(lengths) and lengths[-1] > 0
+            if is_whole:
+                yield None
 
     @property
     def _options(self) -> ReadOptions:
         return self.dealer.corpus.options
 
-    def _ids(self, reader: ReaderIdentity, key: int, document: str | TextChunk | Tokens | UnusableDocument) -> Tokens:
+    def _ids(
+        self,
+        reader: ReaderIdentity,
+        key: int,
+        document: str | TextChunk | Tokens | UnusableDocument,
+        encoder: DocumentEncoder,
+        skip: Callable[[UnusableDocument], None],
+    ) -> Tokens:
         """Return the ids of a chunk, or skip it."""
-        is_of_file = isinstance(document, UnusableDocument)
         if isinstance(document, MendedText):
             reader.on_warning(BAD_BYTES, document.where)
         elif isinstance(document, TextChunk) and document.mended:
             reader.on_warning(BAD_BYTES, document.mended)
         if isinstance(document, str | TextChunk):
-            document = self._unless_fatal(reader, key, functools.partial(self._tokenize, document))
+            document = self._unless_fatal(reader, key, functools.partial(self._tokenize, encoder, document))
         if isinstance(document, UnusableDocument):
-            self._skip(reader, document, is_of_file=is_of_file)
+            skip(document)
             return []
-        self._usable += 1
         return document
 
-    def _sequences(self, reader: ReaderIdentity, key: int, chat: ChatRow) -> Iterator[LabelledChat]:
-        """Yield the remaining sequences of a chat, each once the one before is packed."""
-        self._has_chats = True
-        while self.dealer.cursor.token < len(chat.messages):
-            sequence = self._unless_fatal(reader, key, functools.partial(self._label, chat))
+    def _sequences(
+        self,
+        reader: ReaderIdentity,
+        key: int,
+        row: ChatRow | LabelledIds,
+        messages: int,
+        skip: Callable[[UnusableDocument], None],
+    ) -> Iterator[Unread]:
+        """Yield the remaining sequences of a row with labels, each until it is packed."""
+        while (done := self.dealer.cursor.token) < messages:
+            sequence = self._unless_fatal(reader, key, functools.partial(self._label, row))
             if isinstance(sequence, UnusableDocument):
-                self._skip(reader, sequence)
+                skip(sequence)
                 return
-            for warning in sequence.warnings:
-                reader.on_warning(warning, chat.where)
-            yield sequence
-        self._usable += 1
+            for warning in sequence.warnings if isinstance(sequence, LabelledChat) else ():
+                reader.on_warning(warning, row.where)
+            while self.dealer.cursor.token == done:
+                yield sequence, False
 
-    def _skip(self, reader: ReaderIdentity, document: UnusableDocument, *, is_of_file: bool = False) -> None:
-        """Report a document. Raises ConfigError if too many are broken. ``is_of_file``: no tokenizer has seen it."""
+    def _skip(self, reader: ReaderIdentity, number: int, document: UnusableDocument) -> None:
         if self.dealer.cursor.epoch == 0:
-            reader.on_skip(self._number, str(document))
+            reader.on_skip(number, str(document))
             logger.warning(f"Skipped: {document}")
-        elif self._has_chats:  # the check before the start has accepted them, and a small source has many epochs
-            return
-        if document.broken:
-            self._broken += 1
-        read = self._usable + self._broken
-        if self._broken > MAX_BROKEN_SHARE * max(read, MIN_DOCUMENTS):
-            if is_of_file and self.dealer.has_little_damage:
-                self._broken = 0
-                return
-            rule = "hold documents of which at most a tenth are broken"
-            raise self._options.error(rule, f"{self._broken} of {read} read: {document}")
 
     @property
     def _where(self) -> str:
@@ -313,14 +331,15 @@ class PackedSource:
         marker.note(-1)
         return result
 
-    def _tokenize(self, text: str | TextChunk) -> Tokens | UnusableDocument:
-        encode = functools.partial(self._tokenizer.encode, add_bos=True, add_eos=True)
+    def _tokenize(self, encoder: DocumentEncoder, text: str | TextChunk) -> Tokens | UnusableDocument:
         try:
-            return [tokenize(encode, text) if isinstance(text, str) else tokenize_chunk(encode, text)]
+            return [encoder(text)]
         except Exception as error:  # noqa: BLE001 (any tokenizer error affects only this document)
             return UnusableDocument(self._where, f"cannot be tokenized: {one_line(error)}")
 
-    def _label(self, chat: ChatRow) -> LabelledChat | UnusableDocument:
+    def _label(self, chat: ChatRow | LabelledIds) -> LabelledChat | LabelledIds | UnusableDocument:
+        if isinstance(chat, LabelledIds):
+            return chat.fitted(self._seq_len)
         options = self._options
         try:
             tokenizer = chat_tokenizer(self._tokenizer, options)

@@ -13,12 +13,11 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from monarch_titan.data.chat.chats import IGNORED, chat_tokenizer, label_chat
+from monarch_titan.data.chat.chats import chat_tokenizer, label_chat
 from monarch_titan.data.chat_rows import ChatRow
-from monarch_titan.data.documents import Document, DocumentBlock, UnusableDocument, blocks_of
+from monarch_titan.data.documents import IGNORED, Document, DocumentBlock, LabelledIds, UnusableDocument, blocks_of
 from monarch_titan.data.file_ranges import FileRange
-from monarch_titan.data.reading.long_documents import tokenize
-from monarch_titan.data.reading.packing import Tokenizer
+from monarch_titan.data.reading.long_documents import Tokenizer, tokenize
 from monarch_titan.data.reading.text_files import Corpus
 
 TOKENIZED_BYTES = 2**21
@@ -64,6 +63,22 @@ def sample(corpus: Corpus) -> Iterator[tuple[Document, float]]:
             count += block.documents
         for document in drawn:
             yield document, weight * count / len(drawn)
+
+
+def some_rows(corpus: Corpus, count: int) -> Iterator[Document]:
+    """Yield about ``count`` documents from all over a source, or all of a smaller one, in a random order."""
+    parts = list(_parts(corpus))
+    total = sum(weight * size for weight, size, _ in parts)
+    chance = random.Random(0)
+    places = []
+    for weight, size, lazy_blocks in parts:
+        blocks = list(lazy_blocks)
+        ends = list(itertools.accumulate((block.documents for block in blocks), initial=0))
+        for number in chance.sample(range(ends[-1]), min(ends[-1], round(count * weight * size / total))):
+            index = bisect.bisect_right(ends, number) - 1
+            places.append((blocks[index], number - ends[index]))
+    chance.shuffle(places)
+    return (block.read(row) for block, row in places)
 
 
 def sequences_in(documents: Iterable[MeasuredDocument], length: int) -> float:
@@ -113,6 +128,8 @@ def _lengths(document: Document, corpus: Corpus, tokenizer: Tokenizer) -> tuple[
         return [len(tokenize(lambda text: tokenizer.encode(text, add_bos=True, add_eos=True), document)) - 1], 0
     if isinstance(document, list):
         return [sum(max(0, len(ids) - 1) for ids in document)], 0
+    if isinstance(document, LabelledIds):
+        return [len(document.inputs)], int((document.labels != IGNORED).sum())
     lengths = []
     answers = done = 0
     while isinstance(document, ChatRow) and corpus.options.chats and done < len(document.messages):

@@ -3,8 +3,8 @@
 In a file in which one can seek, a part's anchor is its middle. A stream has no known length, so its anchors follow from
 the numbers of its rows and parts, and are spread evenly over any stretch of it.
 
-Later epochs shuffle the blocks of a file unless it is a stream, and the rows of each block. The chunks of a document
-keep their order.
+The chunks of a document keep their order. The later epochs of a source that was begun before version 0.9.0 shuffle the
+blocks of a file unless it is a stream, and the rows of each block. ``data.reading.shuffled_rows`` reads newer ones.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from monarch_titan.data.decompression import TextContent
 from monarch_titan.data.documents import CHUNK, Document, DocumentBlock, DocumentChunks, FileChunks, TextChunk
+from monarch_titan.data.file_ranges import weight_of
 from monarch_titan.data.formats.long_text import LongText
 from monarch_titan.data.positions import NOT_BEGUN, ChunkPlace, FileSpan, ReaderCursor
 from monarch_titan.data.reading.long_documents import chunks_of
@@ -47,9 +48,12 @@ class DocumentChunk(NamedTuple):
     content: Document | TextChunk
     continues: bool = False
     """Whether the reader's chunk before it is the one before it in its document."""
+    weight: float = 0.0
+    """Its part of its file's ``weight_of``."""
+    is_whole: bool = True
 
 
-class _Row(NamedTuple):
+class RowPlace(NamedTuple):
     number: int
     """In its file, if that is a stream."""
     place: tuple[float, float] | None
@@ -73,24 +77,31 @@ class SpanReader:
         self._begun = span.place if cursor.place == NOT_BEGUN else cursor.place
         self._low = max((cut.low for cut in span.cuts), default=-1.0)
         self._high = min((cut.high for cut in span.cuts), default=2.0)
+        self._weight = weight_of(self._file, corpus.sizes[span.file])
+        self._seed = "" if corpus.options.rules.order or not cursor.epoch else f"{cursor.epoch} {span.file}"
+        """That of the order of the blocks and rows, if they are shuffled."""
 
     def __iter__(self) -> Iterator[DocumentChunk]:
         if self._file.format == "text" and not self._file.compressed and self._file.size < 2 * CHUNK:
-            return self._of_rows() if self._admits(_Row(0, (0.0, 1.0))) else iter(())  # without opening it
-        chunks = self._corpus.open_as_one_document(self._file)
+            return self._of_rows() if self._admits(RowPlace(0, (0.0, 1.0))) else iter(())  # without opening it
+        chunks = self._as_one_document()
         return self._of_rows() if chunks is None else self._of_one_document(chunks)
+
+    def _as_one_document(self) -> FileChunks | None:
+        return self._corpus.open_as_one_document(self._file)
 
     def _of_one_document(self, chunks: FileChunks) -> Iterator[DocumentChunk]:
         stream = chunks.content if isinstance(chunks, LongText) and chunks.content.size is None else None
         count = 0 if stream else chunks.count(0, sys.maxsize)
-        row = _Row(0, None if stream else (0.0, 1.0))
+        row = RowPlace(0, None if stream else (0.0, 1.0))
         for index, continues in self._own_chunks(chunks, row, self._begun.chunk, may_cut=True):
             content = chunks.read(index)
             self._move(ChunkPlace(block=0, chunk=index), chunks.where(index))
             self._note_progress(low=0.0 if stream else index / count, done=self._done_of(stream))
-            yield DocumentChunk(hashed(f"{self._file.path} {self._file.start} {index}"), content, continues)
-        if stream is not None and stream.lost:
-            self._corpus.note_lost(self._span.file, stream.lost)
+            key = hashed(f"{self._file.path} {self._file.start} {index}")
+            yield DocumentChunk(key, content, continues, CHUNK if stream else self._weight / count, count == 1)
+        if stream is not None and stream.damage:
+            self._corpus.note_damage(self._span.file)
 
     def _done_of(self, stream: TextContent | None) -> float:
         return 0.0 if stream is None else stream.used / self._file.size
@@ -98,7 +109,6 @@ class SpanReader:
     def _of_rows(self) -> Iterator[DocumentChunk]:
         file = self._corpus.open(self._file)
         begun = self._begun
-        epoch = self._cursor.epoch
         is_stream = file.blocks is None
         order = () if is_stream else self._in_order(file.blocks_between(max(0.0, self._low), min(1.0, self._high)))
         rows = begun.rows
@@ -113,7 +123,7 @@ class SpanReader:
             for rank, chunk, low in self._of_block(block, ChunkPlace(index, rows, lines), is_stream=is_stream):
                 if is_stream:
                     self._note_progress(done=block.place[0])
-                elif epoch:
+                elif self._seed:
                     self._note_progress(done=(passed + rank / block.documents) / len(order))
                 else:
                     self._note_progress(low=low)
@@ -121,48 +131,60 @@ class SpanReader:
             expected = index + 1
             rows += block.documents if is_stream else 0
             lines = None if lines is None else lines + block.lines
-        if file.lost:
-            self._corpus.note_lost(self._span.file, file.lost)
+        if file.damage:
+            self._corpus.note_damage(self._span.file)
 
     def _rank_of(self, block: int) -> int:
-        epoch = self._cursor.epoch
-        return hashed(f"{epoch} {self._span.file} {block}") if epoch else block
+        return hashed(f"{self._seed} {block}") if self._seed else block
 
     def _in_order(self, blocks: range) -> list[int] | range:
-        return sorted(blocks, key=self._rank_of) if self._cursor.epoch else blocks
+        return sorted(blocks, key=self._rank_of) if self._seed else blocks
 
     def _of_block(
         self, block: DocumentBlock, first: ChunkPlace, *, is_stream: bool
     ) -> Iterator[tuple[int, DocumentChunk, float]]:
         """Yield the span's chunks in a block, each with the rank of its row and with its beginning in the file."""
-        epoch = self._cursor.epoch
-        begun = self._begun if self._begun.block == first.block else NOT_BEGUN
         sizes = block.document_sizes()
         ends = list(itertools.accumulate((size + 1 for size in sizes), initial=0))
         start, end = block.place
-        order = shuffled(block.documents, f"{epoch} {self._span.file} {first.block}" if epoch else None)
-        for rank in range(begun.row, block.documents):
+        order = shuffled(block.documents, f"{self._seed} {first.block}" if self._seed else None)
+        for rank in range(self._begun.row if self._begun.block == first.block else 0, block.documents):
             number = order[rank]
             low, high = (start + (end - start) * each / ends[-1] for each in ends[number : number + 2])
-            row = _Row(first.rows + number, None if is_stream else (low, high))
-            may_cut = sizes[number] >= 2 * CHUNK
-            is_near = is_stream or (low <= self._high and high >= self._low)
-            if not (is_near if may_cut else self._admits(row)):
-                continue
-            chunks = chunks_of(block.read(number))
-            count = chunks.count(0, sys.maxsize)
-            where = block.where(number)
-            for index, continues in self._own_chunks(chunks, row, begun.chunk * (rank == begun.row), may_cut=may_cut):
-                self._move(first._replace(row=rank, chunk=index), where)
-                key = hashed(f"{self._file.path} {self._file.start + first.block} {number} {index}")
-                yield rank, DocumentChunk(key, chunks.read(index), continues), low + (high - low) * index / count
+            row = RowPlace(first.rows + number, None if is_stream else (low, high))
+            if self._may_have(row, sizes[number]):
+                place = first._replace(row=rank)
+                for chunk, share in self._of_row(block, first.block, number, row, sizes[number], place):
+                    yield rank, chunk, low + (high - low) * share
 
-    def _admits(self, row: _Row) -> bool:
+    def _may_have(self, row: RowPlace, size: int) -> bool:
+        """Return whether the span may have a chunk of a row, without reading that."""
+        if size < 2 * CHUNK:
+            return self._admits(row)
+        return row.place is None or (row.place[0] <= self._high and row.place[1] >= self._low)
+
+    def _of_row(
+        self, block: DocumentBlock, index: int, number: int, row: RowPlace, size: int, place: ChunkPlace
+    ) -> Iterator[tuple[DocumentChunk, float]]:
+        """Yield the span's chunks of the row ``number`` in the block ``index``, each with the row's share before it."""
+        begun = self._begun
+        first = begun.chunk if (begun.block, begun.row) == (place.block, place.row) else 0
+        chunks = chunks_of(block.read(number))
+        count = chunks.count(0, sys.maxsize)
+        where = block.where(number)
+        low, high = row.place or (0.0, 0.0)
+        weight = self._weight * (high - low) / count
+        for each, continues in self._own_chunks(chunks, row, first, may_cut=size >= 2 * CHUNK):
+            self._move(ChunkPlace(*place[:4], each), where)
+            key = hashed(f"{self._file.path} {self._file.start + index} {number} {each}")
+            yield DocumentChunk(key, chunks.read(each), continues, weight, count == 1), each / count
+
+    def _admits(self, row: RowPlace) -> bool:
         """Return whether the span has a row that is one part."""
         return not self._span.cuts or self._low <= row.anchor() < self._high
 
     def _own_chunks(
-        self, chunks: DocumentChunks, row: _Row, first: int, *, may_cut: bool
+        self, chunks: DocumentChunks, row: RowPlace, first: int, *, may_cut: bool
     ) -> Iterator[tuple[int, bool]]:
         """Yield the span's chunks of a document from ``first`` on, and whether each follows the one before."""
         cuts = self._span.cuts if may_cut else ()
@@ -202,7 +224,7 @@ def chunks_in_part(part: int, chunk_size: int) -> int:
     return -(-part // chunk_size)
 
 
-def _anchor(chunks: DocumentChunks, row: _Row, part: int, index: int) -> float:
+def _anchor(chunks: DocumentChunks, row: RowPlace, part: int, index: int) -> float:
     """Return the anchor of a chunk. The last part of a document also has the chunks that fill no part."""
     each = chunks_in_part(part, chunks.chunk_size)
     count = chunks.count(index, (index // each + 2) * each if row.place is None else sys.maxsize)

@@ -21,13 +21,14 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
-from monarch_titan.data.reading.dealers import DocumentDealer, PieceDealer, SourceFiles
+from monarch_titan.data.reading.dealers import DocumentDealer, SourceFiles
+from monarch_titan.data.reading.lanes import dealer_of
+from monarch_titan.data.reading.long_documents import Tokenizer
 from monarch_titan.data.reading.packing import (
     PackedSource,
     ReaderIdentity,
     Sample,
     SuspectAhead,
-    Tokenizer,
     padding_at_end,
     padding_samples,
 )
@@ -87,7 +88,7 @@ class LocalTextDataset(IterableDataset):
         corpora = corpus if isinstance(corpus, Sequence) else [corpus]
         self._weights = {number: weight for number, weight in enumerate(weights or [1.0] * len(corpora)) if weight}
         read = {number: each for number, each in enumerate(corpora) if each is not None and number in self._weights}
-        dealers = {n: PieceDealer(each, seq_len) if isinstance(each, Corpus) else each for n, each in read.items()}
+        dealers = {n: dealer_of(each, seq_len) if isinstance(each, Corpus) else each for n, each in read.items()}
         self._sources = {n: PackedSource(each, tokenizer, seq_len, infinite=infinite) for n, each in dealers.items()}
         self.layout = 0
         """How often the data has been resharded. Positions from before that do not fit."""

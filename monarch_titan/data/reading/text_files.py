@@ -22,33 +22,27 @@ from typing import Any, Self
 from monarch_titan.data.chat_rows import ChatRow
 from monarch_titan.data.decompression import UTF_8
 from monarch_titan.data.documents import (
+    MOST_SKIPPED,
     TO_CHANGE_DATA,
     DataFile,
     Document,
     DocumentBlock,
     FileChunks,
+    LabelledIds,
     ReadOptions,
+    SourceRules,
     blocks_of,
 )
-from monarch_titan.data.file_ranges import ROW_FORMATS, FileRange, fingerprint
+from monarch_titan.data.file_ranges import ROW_FORMATS, FileRange, fingerprint, weight_of
 from monarch_titan.data.formats import table_formats, text_formats
 from monarch_titan.data.formats.long_text import LongText
 from monarch_titan.data.formats.rows import is_chat, open_rows
 from monarch_titan.data.selection.ambiguity import refusal
-from monarch_titan.data.selection.copies import ReadFile, compare_copies, refuse_twins
 from monarch_titan.data.selection.listing import FileListing, list_files
 from monarch_titan.data.selection.manifest import ListedSource, probe
 
 CHECKED = 100
 """Number of files whose content is sampled before a run."""
-
-MAX_LOST_SHARE = 0.1
-"""Share of a source's bytes that may be lost behind the damage in compressed files, and of its files with damage."""
-
-MIN_LOST_BYTES = 2**20
-"""Bytes that may be lost in a source of any size."""
-MIN_LOST_FILES = 3
-"""Files that may be damaged in a source of any size."""
 
 
 def shuffled(count: int, seed: int | str | None) -> Sequence[int]:
@@ -76,8 +70,7 @@ class Corpus:
         self.path = path
         self.options = ReadOptions(encoding=encoding, **options)
         self.is_listed = listed is not None
-        self._lost: dict[int, int] = {}
-        """Index of a damaged file -> its lost bytes."""
+        self._damaged: set[int] = set()
         self.damage_folder: Path | None = None
         """Where all readers of a run tell each other of damaged files. Each of them opens only a few."""
         self._unchecked: FileListing | None = None
@@ -89,6 +82,7 @@ class Corpus:
                 chats=listed.chats,
                 skips_incomplete=listed.skips_incomplete,
                 reads_separator=listed.reads_separator,
+                rules=listed.rules,
             )
             self._use(listed.files(), listed.counts, dict(listed.first_sizes))
             self._probes = {
@@ -99,16 +93,40 @@ class Corpus:
         if not listing.files:
             self.require_clear_path()
         self._use(listing.files)
+        self.options = dataclasses.replace(self.options, rules=self.measured_rules())
 
     @classmethod
     def of(cls, path: str | None, options: ReadOptions, listed: ListedSource | None = None) -> Self:
-        return cls(path, listed=listed, **dataclasses.asdict(options))
+        return cls(
+            path, listed=listed, **{each.name: getattr(options, each.name) for each in dataclasses.fields(options)}
+        )
 
     def with_files(self, files: list[FileRange]) -> Self:
         """Return a corpus that reads other files with the same options."""
         other = copy.copy(self)
         other._use(files)
         return other
+
+    def with_rules(self, rules: SourceRules) -> Self:
+        """Return the corpus of a position that was saved with other rules."""
+        options = dataclasses.replace(self.options, rules=rules)
+        other = copy.copy(self) if self.is_listed else self.with_files(list_files(self.path, options).files)
+        other.options = options
+        return other
+
+    def measured_rules(self) -> SourceRules:
+        """Return the rules with their ``block``, for which the largest file of each format is opened."""
+        rules = self.options.rules
+        if rules.order != "shuffled":
+            return rules
+        blocks = [text_formats.JSON_BLOCK]
+        for file in {each.format: each for each in sorted(self.files, key=lambda each: each.size)}.values():
+            opened = self.open(file)
+            if opened.blocks is None:
+                blocks.append(weight_of(file, file.size))
+            elif isinstance(opened, table_formats.ParquetRows):
+                blocks += opened.group_sizes()
+        return rules._replace(block=max(blocks))
 
     def _use(
         self, files: list[FileRange], counts: Sequence[int] = (), first_sizes: dict[int, int] | None = None
@@ -130,14 +148,16 @@ class Corpus:
         """Return how often files had been added when a file was listed."""
         return bisect.bisect_right(self.counts, file)
 
+    @property
+    def is_unchecked(self) -> bool:
+        """Whether neither a manifest nor a checkpoint has named its files."""
+        return self._unchecked is not None
+
     def require_clear_path(self) -> None:
-        """Raise ConfigError if the path may mean other files, unless a manifest or a checkpoint has named them."""
-        if self._unchecked is not None:
-            if (error := refusal(self.path, self._unchecked, self.options)) is not None:
-                raise error
-            compare_copies(self._unchecked, self._unchecked.files, self.options)
-            refuse_twins(ReadFile(file, self.options) for file in self._unchecked.files)
-            self._unchecked = None
+        """Raise ConfigError if the path of an unchecked corpus may mean other files."""
+        if self._unchecked is not None and (error := refusal(self.path, self._unchecked, self.options)) is not None:
+            raise error
+        self._unchecked = None
 
     def resume_from(self, saved: object) -> None:
         """Check that a checkpoint's fingerprint is that of these files, or of their first ones. Raises ConfigError."""
@@ -150,25 +170,27 @@ class Corpus:
         rule = f"hold the data of the checkpoint ({saved})"
         raise self.options.error(rule, f"{self.fingerprint} ({TO_CHANGE_DATA})")
 
-    def check(self, known: int = 0) -> None:
+    def check(self, *, new: bool = True) -> None:
         """Check the permissions and headers of all files, and sample a hundred. Raises ConfigError and OSError.
 
-        Isolated unusable rows are not an error.
-
         Args:
-            known: the number of files whose headers an earlier start has checked. The type of their token ids is not
-                checked again either, because that check is a guess, which must not stop a resumed run.
+            new: False if an earlier start has accepted the files. Then only the first is tried with today's options.
         """
         self.require_clear_path()
-        stride = -(-len(self.files) // CHECKED)
+        stride = -(-len(self.files) // CHECKED) if new else len(self.files)
         for number, file in enumerate(self.files):
             if not os.access(file.path, os.R_OK):
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), file.path)
             if number % stride == 0 and self.path is not None:  # the standard library is text
-                self.check_file(file, new=number >= known)
-            elif number >= known and file.format not in ("text", "jsonl"):
+                self.check_file(file, new=new)
+            elif new and file.format not in ("text", "jsonl"):
                 self.open(file)
-        self.count(1)
+
+    def holds_ids(self) -> bool:
+        """Return whether the first file has tokens."""
+        first = self.files[0]
+        opened = self.open(first) if first.format in ("parquet", "arrow") else None
+        return first.has_tokens or getattr(opened, "holds_ids", False)
 
     def begins_with_chats(self) -> bool:
         """Return whether most of the first rows are chats. A row group of text is not read for that."""
@@ -182,7 +204,7 @@ class Corpus:
 
     def unused_keys(self) -> list[str]:
         """Return the other keys of the first rows that are read as plain text. A row group is not read for that."""
-        if self.files[0].format not in ROW_FORMATS:
+        if self.files[0].format not in ROW_FORMATS or self.holds_ids():
             return []
         if isinstance(file := self.open(self.files[0]), table_formats.ParquetRows):
             return [name for name in file.columns if name != self.options.text_field]
@@ -203,8 +225,10 @@ class Corpus:
 
     def first_inputs(self) -> set[int]:
         """Return the ids that a model reads in the first two documents or pieces of token files."""
-        pieces = (each for each in itertools.islice(self.documents(), 2) if isinstance(each, list))
-        return {number for piece in pieces for ids in piece for number in ids[:-1].tolist()}
+        first = list(itertools.islice(self.documents(), 2))
+        inputs = [ids[:-1] for each in first if isinstance(each, list) for ids in each]
+        inputs += [each.inputs for each in first if isinstance(each, LabelledIds)]
+        return {number for ids in inputs for number in ids.tolist()}
 
     def check_file(self, file: FileRange, *, new: bool) -> None:
         """Sample one of the files. Raises ConfigError."""
@@ -250,7 +274,7 @@ class Corpus:
         from monarch_titan.data.formats.token_formats import FlatChunks, TokenArray  # imports numpy
 
         opened = self.open(file)
-        return FlatChunks(opened) if isinstance(opened, TokenArray) and opened.is_flat else None
+        return FlatChunks(opened, self.options) if isinstance(opened, TokenArray) and opened.is_flat else None
 
     def count(self, limit: int) -> int:
         """Count the documents that the run began with, including unusable ones, up to a limit.
@@ -270,36 +294,31 @@ class Corpus:
         return (block.read(row) for block in self._blocks(len(self.files)) for row in range(block.documents))
 
     def _blocks(self, files: int) -> Iterator[DocumentBlock]:
-        for number in range(files):
-            opened = self.open(self.files[number])
-            yield from blocks_of(opened)
-            if opened.lost:
-                self.note_lost(number, opened.lost)
+        return (block for file in self.files[:files] for block in blocks_of(self.open(file)))
 
-    def note_lost(self, number: int, size: int) -> None:
-        """Record the unreadable bytes of a damaged file. Raises ConfigError if the source has lost too much.
+    def note_damage(self, number: int) -> None:
+        """Record a stream that has ended early. Raises ConfigError if such files are more than a little of the source.
 
-        These bytes need their own limit, because they count as only one unusable document.
+        The start has read only the smallest files to their end. No one can tell how much a file lacks.
         """
-        self._lost[number] = size
+        if not self.options.rules.order:  # an earlier release has accepted them
+            return
+        self._damaged.add(number)
         if self.damage_folder is not None:
             with contextlib.suppress(OSError):
-                self._share_lost(self.damage_folder, number)
-        lost = sum(self._lost.values())
-        total = sum(file.size for file in self.files)
-        too_many = len(self._lost) > max(MAX_LOST_SHARE * len(self.files), MIN_LOST_FILES)
-        if too_many or lost > max(MAX_LOST_SHARE * total, MIN_LOST_BYTES):
-            value = f"{len(self._lost)} damaged files with {lost} of {total} bytes, such as {self.files[number].path!r}"
-            raise self.options.error("hold files of which at most a tenth is unreadable", value)
+                self._share_damage(self.damage_folder, number)
+        if sum(self.sizes[each] for each in self._damaged) > MOST_SKIPPED * sum(self.sizes):
+            value = f"{len(self._damaged)} of {len(self.files)} that are not, such as {self.files[number].path!r}"
+            remedy = f"repair them; {TO_CHANGE_DATA}"
+            raise self.options.error(f"have {1 - MOST_SKIPPED:.0%} of its bytes in whole files", f"{value} ({remedy})")
 
-    def _share_lost(self, folder: Path, number: int) -> None:
+    def _share_damage(self, folder: Path, number: int) -> None:
         """Leave a note of a damaged file, and read those of the other readers."""
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / f"{number}_{self._lost[number]}_{self._identity(number)}").touch()
-        for other, size, identity in (note.name.split("_") for note in folder.glob("*_*_*")):
-            index = int(other)
-            if index not in self._lost and index < len(self.files) and identity == self._identity(index):
-                self._lost[index] = int(size)
+        (folder / f"{number}_{self._identity(number)}").touch()
+        for other, _, identity in (note.name.partition("_") for note in folder.glob("*_*")):
+            if (index := int(other)) < len(self.files) and identity == self._identity(index):
+                self._damaged.add(index)
 
     def _identity(self, number: int) -> str:
         """Return a text that tells a file from that of another source, and from its repaired form."""

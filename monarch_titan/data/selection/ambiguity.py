@@ -1,42 +1,40 @@
 """Refuse a path whose files may not be the data that its user means, and name a path that is clear.
 
-That is the case with several splits, with rows that have a card or splits beside ``.txt`` files, with several revisions
-in a cache of the Hub, with the same rows in two formats, with a part of the data that cannot be read, with one kind of
-ignored file that has more bytes than all that is read, and with token files too large to be made from the text beside
-them.
+That is the case if more than 1% of its bytes are ignored although they may be data, and with two files of one stem, two
+generations of shards, several revisions in a cache of the Hub, or ``.txt`` files beside rows with a card or splits.
 """
 
 from __future__ import annotations
 
+import contextlib
 import glob
 import os
 import re
 import shlex
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
 from typing import TypeAlias
 
 from monarch_titan.data.documents import ReadOptions
-from monarch_titan.data.file_ranges import COMPRESSIONS, FORMATS, FileRange, first_bytes, suffixes
+from monarch_titan.data.file_ranges import COMPRESSIONS, FORMATS, first_bytes, format_of, suffixes
 from monarch_titan.data.selection.listing import (
     FileListing,
     IgnoreReason,
-    converted_files,
     list_files,
-    without_compression,
+    without_format,
 )
 from monarch_titan.data.selection.search import absolute, is_run_folder
 from monarch_titan.data.selection.splits import SPLITS
 from monarch_titan.errors import ConfigError
 
-MAY_BE_DATA = IgnoreReason.UNKNOWN, IgnoreReason.NOT_LINES, IgnoreReason.LFS
-"""Files that are ignored for these reasons may be the intended data, so they must not outweigh the files read."""
+MOST_IGNORED = 0.01
 
-REMEDIES = {IgnoreReason.LFS: ", run git lfs pull"}
+MAY_BE_DATA = frozenset(
+    IgnoreReason[name] for name in ("UNKNOWN", "NOT_LINES", "LFS", "SPLIT", "TOKENS", "STEM", "GENERATION", "BESIDE")
+)
 
-OTHER_COMPRESSIONS = (".7z", ".br", ".lz4", ".lzma", ".rar", ".snappy", ".zip")
-
-TOKEN_BYTES = 12
-"""If token files have more than this many bytes per byte of the text beside them, they were not made from it."""
+SHARD = re.compile(r"(.*?)\d+[-_]of[-_](\d+)[^/]*")
+"""The path of a shard: all before its number, and the number of shards."""
 
 REVISION = re.compile(r"(?:^|/)snapshots/[0-9a-f]{40}/")
 """A revision in a cache of the Hugging Face Hub."""
@@ -61,22 +59,46 @@ def refusal(path: str | None, listing: FileListing, options: ReadOptions) -> Con
     return options.error(rule, f"{path!r} with {problem}: {_remedy(path, listing, wanted, options)}")
 
 
-def _largest(listing: FileListing, reasons: tuple[IgnoreReason, ...]) -> tuple[str, int]:
-    """Describe the largest file that is ignored for one of the reasons, and return the bytes of all of them."""
-    sizes = {path: size for path, (reason, size) in listing.ignored.items() if reason in reasons}
-    if (path := max(sizes, key=sizes.__getitem__, default=None)) is None:
-        return "", 0
-    reason = listing.ignored[path][0]
-    remedy = REMEDIES.get(reason, "")
-    return f"{listing.found.name(path)} ({reason}{remedy})", sum(sizes.values())
-
-
 def _without_data(path: str | None, listing: FileListing, options: ReadOptions) -> ConfigError:
     endings = f"{', '.join(FORMATS)} (text and JSON also with {', '.join(COMPRESSIONS)})"
     value = "None, and the standard library has no sources" if path is None else repr(path)
-    if example := _largest(listing, MAY_BE_DATA)[0] or _largest(listing, tuple(IgnoreReason))[0]:
-        value += f" with only files such as {example}"
+    if ignored := _may_be_data(listing) or listing.ignored:
+        value += f" with only files such as {_largest(listing, ignored)}"
     return options.error(f"hold a file that is not empty and ends in one of {endings}", value)
+
+
+def _largest(listing: FileListing, ignored: Mapping[str, tuple[str, int]]) -> str:
+    path = max(ignored, key=lambda each: ignored[each][1])
+    reason = ignored[path][0]
+    return f"{listing.found.name(path)} ({reason}{', run git lfs pull' if reason is IgnoreReason.LFS else ''})"
+
+
+def _may_be_data(listing: FileListing) -> dict[str, tuple[str, int]]:
+    """Return the reason and the bytes of each ignored file that is not known to be metadata."""
+    found = listing.found
+    top = os.path.commonpath([os.path.dirname(file.path) for file in listing.files] or [found.root]) + "/"
+    has_many_scripts = sum(reason is IgnoreReason.SCRIPT for reason, _ in listing.ignored.values()) > FEW_SCRIPTS
+    ignored: dict[str, tuple[str, int]] = {
+        path: (reason, size)
+        for path, (reason, size) in listing.ignored.items()
+        if reason in MAY_BE_DATA
+        or (reason is IgnoreReason.CARD and not top.startswith(os.path.dirname(path) + "/"))
+        or (reason is IgnoreReason.SCRIPT and has_many_scripts)
+    }
+    for folder in found.guessed if found.kind == "folder" else ():
+        ignored |= {
+            path: (f"its folder: {found.skipped[folder]}", os.path.getsize(path)) for path in _documents_below(folder)
+        }
+    return ignored
+
+
+def much_ignored(listing: FileListing, read: int) -> str:
+    """Describe the ignored files that may be data, unless they are negligible beside the bytes that are read."""
+    ignored = _may_be_data(listing)
+    size = sum(size for _, size in ignored.values())
+    if size <= MOST_IGNORED * (size + read):
+        return ""
+    return f"{size / (size + read):.0%} of its bytes in files such as {_largest(listing, ignored)}"
 
 
 def _ambiguity(listing: FileListing, options: ReadOptions) -> Ambiguity | None:
@@ -87,76 +109,56 @@ def _ambiguity(listing: FileListing, options: ReadOptions) -> Ambiguity | None:
     revisions = {match[0] for path in found.paths if (match := REVISION.search(found.name(path)))}
     if len(revisions) > 1:
         newest = max(revisions, key=lambda revision: os.path.getmtime(f"{found.root}/{revision}"))
-        wanted = _meant(listing, options, within=newest.strip("/"))
-        return "hold one revision of a dataset", f"{len(revisions)} revisions", wanted
-    splits = {listing.splits.get(path, "train"): path for path in [*listing.splits, *(file.path for file in files)]}
-    if len(splits) > 1:
-        first, second, *_ = (
-            found.name(path) for _, path in sorted(splits.items(), key=lambda item: item[0] != "train")
-        )
-        return "hold one split", f"both {first} and {second}", _meant(listing, options)
+        return "hold one revision of a dataset", f"{len(revisions)} revisions", _meant(listing, newest.strip("/"))
     if listing.is_dataset and len({file.format == "text" for file in files}) == 2:
         text = next(found.name(file.path) for file in files if file.format == "text")
-        return "hold only the files of one dataset", f"the plain text {text} beside them", _meant(listing, options)
-    if options.held_out:  # it is listed anew at each start, and is not trained
-        return _mostly_ignored(listing)
-    return _in_two_formats(listing, options) or _mostly_ignored(listing) or _unreadable_part(listing)
+        return "hold only the files of one dataset", f"the plain text {text} beside them", _meant(listing)
+    return _two_generations(listing) or _one_stem(listing) or _ignores_much(listing)
 
 
-def _in_two_formats(listing: FileListing, options: ReadOptions) -> Ambiguity | None:
-    for first, second in converted_files(listing.files, options):
-        problem = f"the same rows in {listing.found.name(first.path)} and {listing.found.name(second.path)}"
-        return "hold each document once", f"{problem}: move one of them away", None
-    return None
+def _two_generations(listing: FileListing) -> Ambiguity | None:
+    """``save_to_disk`` leaves the shards of an earlier save, if their number was another."""
+    paths = [file.path for file in listing.files]
+    shards = {path: match.groups() for path in paths if (match := SHARD.fullmatch(path))}
+    if len(set(shards.values())) == len({name for name, _ in shards.values()}):
+        return None
+    newest = {shards[path][0]: path for path in sorted(shards, key=os.path.getmtime)}
+    stale = {path for path, shard in shards.items() if shard != shards[newest[shard[0]]]}
+    pair = " and ".join(map(listing.found.name, (min(stale), newest[shards[min(stale)][0]])))
+    return "hold one generation of shards", f"both {pair}", [path for path in paths if path not in stale]
 
 
-def _unreadable_part(listing: FileListing) -> Ambiguity | None:
-    """Return the ambiguity of a file in its neighbors' format that is not fetched, or has another compression."""
-    files = [file for file in listing.files if file.format != "text"]
-    kinds = {(os.path.dirname(file.path), suffixes(file.path)[0]) for file in files}
-    read = {without_compression(file.path) for file in files}
-    words = {word for file in files for word in _words(file.path)}
-    for path, (reason, _) in listing.ignored.items():
-        stem, ending = os.path.splitext(path)
-        if reason is IgnoreReason.LFS:
-            plain = without_compression(path)
-            remedy = "run git lfs pull, or move it away"
-        elif reason is IgnoreReason.UNKNOWN and ending in OTHER_COMPRESSIONS:
-            plain = stem
-            remedy = "decompress it, or move it away"
-        else:
-            continue
-        is_held_out = any(SPLITS.get(word, "train") != "train" for word in _words(path) - words)
-        if (os.path.dirname(path), suffixes(plain)[0]) in kinds and plain not in read and not is_held_out:
-            return "hold only data that can be read", f"{listing.found.name(path)} ({reason}): {remedy}", None
-    return None
+def _one_stem(listing: FileListing) -> Ambiguity | None:
+    stems = {without_format(file.path): [] for file in listing.files}
+    by_ending = defaultdict(list)
+    ignored = (path for path, (reason, _) in listing.ignored.items() if reason is IgnoreReason.STEM)
+    for path in (*(file.path for file in listing.files), *ignored):
+        if (stem := without_format(path)) in stems:
+            stems[stem].append(path)
+            by_ending[suffixes(path)].append(path)
+    if (pair := next((paths[:2] for paths in stems.values() if len(paths) > 1), None)) is None:
+        return None
+    problem = "both " + " and ".join(map(listing.found.name, pair))
+    complete = next((paths for paths in by_ending.values() if len(paths) == len(stems)), None)
+    rule = "hold one data file of each stem"
+    return rule, problem if complete else f"{problem}: move one away, or rename it if their rows differ", complete
 
 
-def _words(path: str) -> set[str]:
-    return set(re.findall("[a-z]+", os.path.basename(path).lower()))
-
-
-def _mostly_ignored(listing: FileListing) -> Ambiguity | None:
-    """Return the ambiguity of a path whose data is probably among what is left out."""
-    rule = "hold mostly files that are read"
+def _ignores_much(listing: FileListing) -> Ambiguity | None:
     read = sum(file.size for file in listing.files)
-    for reason, limit in (
-        (IgnoreReason.LFS, read),
-        (IgnoreReason.SCRIPT, read),
-        (IgnoreReason.TOKENS, TOKEN_BYTES * read),
-    ):
-        example, size = _largest(listing, (reason,))
-        larger = [path for path, (why, _) in listing.ignored.items() if why is reason]
-        if size > limit and (reason is not IgnoreReason.SCRIPT or len(larger) > FEW_SCRIPTS):
-            return rule, f"more bytes in files such as {example}", None if reason is IgnoreReason.LFS else larger
-    example, size = _largest(listing, MAY_BE_DATA)
-    if listing.found.kind == "folder" and size > read:
-        return rule, f"more bytes in files such as {example}", [file.path for file in listing.files]
-    for folder in listing.found.guessed:
-        if sum(map(os.path.getsize, paths := list(_documents_below(folder)))) > read:
-            problem = f"more bytes in the folder {listing.found.name(folder)} ({listing.found.skipped[folder]})"
-            return rule, problem, paths
-    return None
+    if not (problem := much_ignored(listing, read)):
+        return None
+    rule = f"hold at most {MOST_IGNORED:.0%} of files that are not read"
+    ignored = _may_be_data(listing)
+    if max(ignored.values(), key=lambda each: each[1])[0] is IgnoreReason.LFS:
+        return rule, problem, None
+    scripts = [path for path, (reason, _) in ignored.items() if reason is IgnoreReason.SCRIPT]
+    in_skipped_folders = [path for path in ignored if path not in listing.ignored]
+    larger = (paths for paths in (scripts, in_skipped_folders) if sum(ignored[path][1] for path in paths) > read)
+    wanted = next(larger, None) or _meant(listing)
+    endings = set(map(suffixes, wanted))
+    pages = [path for path, (reason, _) in ignored.items() if reason is IgnoreReason.CARD and suffixes(path) in endings]
+    return rule, problem, wanted + pages
 
 
 def _documents_below(folder: str) -> Iterator[str]:
@@ -169,30 +171,37 @@ def _documents_below(folder: str) -> Iterator[str]:
                 yield path
 
 
-def _meant(listing: FileListing, options: ReadOptions, within: str = "") -> list[str]:
-    """Return the files of the split that the option is for. Beside other formats, plain text is left out."""
-    beside = [path for path, (reason, _) in listing.ignored.items() if reason is IgnoreReason.TOKENS]
-    duplicates = [path for path, (reason, _) in listing.ignored.items() if reason is IgnoreReason.COPY and within]
-    paths = [path for path in (*(file.path for file in listing.files), *beside, *duplicates) if within in path]
-    splits = {path: listing.splits.get(path, "") for path in paths}
-    for split in ("validation", "test") if options.held_out else ("train", "", "validation"):
-        if wanted := [path for path in paths if splits[path] == split]:
-            return [path for path in wanted if FORMATS.get(suffixes(path)[0]) != "text"] or wanted
-    return []
+def _meant(listing: FileListing, within: str = "") -> list[str]:
+    """Return the files that are read. Plain text gives way to the rows of a dataset, and to tokens."""
+    ignored = listing.ignored.items()
+    links = [path for path, (reason, _) in ignored if reason is IgnoreReason.COPY and within]
+    paths = [path for path in (*(file.path for file in listing.files), *links) if within in path]
+    others = [path for path in paths if FORMATS.get(suffixes(path)[0]) != "text"]
+    tokens = [path for path, (reason, _) in ignored if reason is IgnoreReason.TOKENS and within in path]
+    return (others if listing.is_dataset else others and paths) or tokens or paths
 
 
 def _remedy(path: str, listing: FileListing, wanted: list[str], options: ReadOptions) -> str:
-    """Name a path that selects exactly the wanted files, in the form in which the user wrote ``path``."""
-    for candidate in _patterns(listing, wanted) if wanted else ():
-        try:
-            tried = list_files(candidate, options)
-        except ConfigError:
-            continue
-        if {file.path for file in tried.files} == set(wanted) and _ambiguity(tried, options) is None:
-            relative = not os.path.isabs(os.path.expanduser(path))
-            shown = candidate.removeprefix(os.path.join(absolute("."), "")) if relative else candidate
-            return f"set it to {shlex.quote(shown)}{_dtype_hint(tried.files[0], options)}"
+    """Name a path for the wanted files, or one for each ending, in the form in which the user wrote ``path``."""
+    by_ending = defaultdict(list)
+    for each in wanted:
+        by_ending[suffixes(each)].append(each)
+    here = "" if os.path.isabs(os.path.expanduser(path)) else os.path.join(absolute("."), "")
+    if wanted and (found := _selecting(listing, wanted, options)):
+        return f"set it to {shlex.quote(found.removeprefix(here))}{_dtype_hint(wanted[0], options)}"
+    if len(by_ending) > 1 and all(several := [_selecting(listing, each, options) for each in by_ending.values()]):
+        return f"name {' and '.join(shlex.quote(each.removeprefix(here)) for each in several)} in [[data.sources]]"
     return "move the files to read into a folder of their own, or name them in [[data.sources]]"
+
+
+def _selecting(listing: FileListing, wanted: list[str], options: ReadOptions) -> str:
+    """Return a clear path for some files; empty if there is none."""
+    for candidate in dict.fromkeys(_patterns(listing, wanted)):
+        with contextlib.suppress(ConfigError):
+            tried = list_files(candidate, options)
+            if {file.path for file in tried.files} == set(wanted) and _ambiguity(tried, options) is None:
+                return candidate
+    return ""
 
 
 def _patterns(listing: FileListing, wanted: list[str]) -> Iterator[str]:
@@ -211,14 +220,16 @@ def _patterns(listing: FileListing, wanted: list[str]) -> Iterator[str]:
             yield from (f"{folder}/{depth}{word}*{end}", f"{folder}/{depth}*{word}*{end}", f"{folder}/{depth}{word}")
         yield from (f"{folder}/{depth}*{end}", f"{folder}/{depth}{glob.escape(start)}*{end}")
         yield f"{folder}/{depth}[0-9]*{end}"
+        if shard := SHARD.fullmatch(names[0]):
+            yield f"{folder}/{depth}{glob.escape(start)}*of?{shard[2]}*{end}"
     yield wanted[0]
 
 
-def _dtype_hint(file: FileRange, options: ReadOptions) -> str:
+def _dtype_hint(path: str, options: ReadOptions) -> str:
     """Return the option that bare ids need. They are uint32 if every second 16 bits are small."""
-    indexed = os.path.exists(f"{os.path.splitext(file.path)[0]}.idx")
-    start = first_bytes(file.path, 4096)
-    if file.format != "tokens" or options.dtype or indexed or start.startswith(b"\x93NUMPY"):
+    indexed = os.path.exists(f"{os.path.splitext(path)[0]}.idx")
+    start = first_bytes(path, 4096)
+    if format_of(path) != "tokens" or options.dtype or indexed or start.startswith(b"\x93NUMPY"):
         return ""
     wide = not any(start[3::4]) and max(start[2::4], default=0) < 4
     return f" and add {options.beside('dtype')}={'uint32' if wide else 'uint16'}"

@@ -4,39 +4,28 @@ from __future__ import annotations
 
 import json
 import os
-import sys
-import time
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from monarch_titan.data.decompression import TextContent, bom_encoding, read_range
+from monarch_titan.data.decompression import bom_encoding
 from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions
 from monarch_titan.data.file_ranges import FileRange, first_bytes
 from monarch_titan.data.formats.json_array import is_json_array
 from monarch_titan.data.formats.rows import first_row, is_chat
 from monarch_titan.data.positions import SourceDivision
-from monarch_titan.data.selection.ambiguity import refusal
-from monarch_titan.data.selection.copies import repeated_text
+from monarch_titan.data.selection.ambiguity import SHARD
 from monarch_titan.data.selection.listing import (
     FileListing,
     IgnoreReason,
-    converted_files,
     list_files,
-    without_compression,
+    without_format,
 )
 from monarch_titan.data.selection.manifest import ListedSource, ManifestEntry, probe
 from monarch_titan.data.selection.search import absolute
-from monarch_titan.errors import ConfigError
 
 LAST_LINE = 2**20
 """Bytes up to which the last line of JSON Lines is tested for being unfinished."""
-
-MAGIC_BYTES = 2
-"""The start of a stream that tells its compression, before any of its text is written."""
-
-WRITING_SECONDS = 600
-"""Time after a file's last change in which an incomplete stream counts as unfinished, and not as damaged."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -53,9 +42,7 @@ class SourceAtStart:
 
 
 def list_new(path: str | None, listing: FileListing, options: ReadOptions) -> SourceAtStart:
-    """List a source that the run has not read yet. Raises ConfigError if it has no data or is ambiguous."""
-    if (error := refusal(path, listing, options)) is not None:
-        raise error
+    """List a source that the run has not read yet."""
     source = listed_source(path, listing, _finished(listing.files, listing), options)
     source = replace(
         source,
@@ -63,6 +50,7 @@ def list_new(path: str | None, listing: FileListing, options: ReadOptions) -> So
         skips_incomplete=options.skips_incomplete,
         reads_separator=options.reads_separator,
         division=SourceDivision(),
+        rules=options.rules,
     )
     return SourceAtStart(source=source, listing=listing)
 
@@ -126,6 +114,7 @@ def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> 
     old_files = before.files()
     if old_files[0].format == "tokens" and before.dtype not in (None, options.dtype):
         raise replace(options, option=options.beside("dtype")).error(f"be {before.dtype} as before", options.dtype)
+    options = replace(options, rules=before.rules)
     listing = list_files(path, options, tokens=old_files[0].has_tokens)
     paths, edited = _locate(before, path, listing, options)
     entries = [_as_found(entry, paths[entry.name], listing, edited=entry.name in edited) for entry in before.entries]
@@ -133,11 +122,10 @@ def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> 
     # A JSON array was once ignored in a folder, so it may be new to a run whose tokenizer cannot render chats.
     arrays = [file for file in listing.files if file.path not in known and is_json_array(file)]
     first = FileRange(paths[before.entries[0].name], *old_files[0][1:])
-    if arrays and not is_chat(first_row(first, options)):
+    if arrays and not before.rules.order and not is_chat(first_row(first, options)):
         listing.ignore(IgnoreReason.CHATS, lambda file: file in arrays and is_chat(first_row(file, options)))
     appended = _appended(entries, listing, options)
     _keep_new_files(before, known, listing)
-    listing.ignore_copies({second: first for first, second in converted_files(listing.files, options, known.values())})
     new = _finished([*appended, *listing.files], listing)
     if before.indexed:
         listing.ignored |= {file.path: (IgnoreReason.EARLIER, file.size) for file in new}
@@ -149,9 +137,6 @@ def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> 
     source = replace(
         before, path=named, root=listing.found.root, entries=entries, counts=counts, first_sizes=sorted(sizes.items())
     )
-    # After the first stream that a run has taken, none has been ignored.
-    if before.division is None and not any(file.start and file.compressed for file in old_files):
-        _refuse_rescued_streams(new, source, options)
     return SourceAtStart(source=source, listing=listing, added=len(new), edited=len(edited))
 
 
@@ -216,55 +201,14 @@ def _appended(entries: list[ManifestEntry], listing: FileListing, options: ReadO
         path = os.path.join(listing.found.root, entry.name)
         if size := os.path.getsize(path) - entry.end:
             file = FileRange(path, size, entry.format, entry.end)
-            if not _begins_anew(file, options):
-                raise _growth_error(file, listing.found.root, "cannot be read by themselves", options)
-            # If the manifest took a stream that is still being written, no later start could read its rest.
-            if file.compressed and _is_being_written(file, options):
-                listing.ignored[path] = IgnoreReason.UNFINISHED, size
-            elif file.compressed and TextContent(file, options.encoding).is_unreadable():
-                raise _growth_error(file, listing.found.root, "are damaged", options)
-            else:
-                files.append(file)
+            encoding = (bom_encoding(first_bytes(path, 4)) or options.encoding).lower()
+            if file.format not in ("text", "jsonl") or file.compressed or encoding.startswith(("utf-16", "utf-32")):
+                problem = f"{entry.name} has grown, although only a plain file of lines may"
+                remedy = f"move it out of the source, put a copy of its first {entry.end} bytes in its place"
+                remedy += f", and the new rows into another file; {TO_CHANGE_DATA}"
+                raise options.error("hold the data of the checkpoint", f"a source where {problem} ({remedy})")
+            files.append(file)
     return files
-
-
-def _refuse_rescued_streams(new: list[FileRange], source: ListedSource, options: ReadOptions) -> None:
-    """Raise ConfigError if the text of an appended stream has also been added as a file.
-
-    Before version 0.8.0 a run ignored what ``gzip >>`` had appended, and a new file was the way to get it trained.
-    """
-    streams = [file for file in new if file.start and file.compressed]
-    added = [file for file in source.files()[source.counts[0] :] if not file.start]
-    if streams and added and (found := repeated_text(streams, added, options)):
-        stream, other = found
-        raise _growth_error(stream, source.root, f"repeat {os.path.relpath(other.path, source.root)}", options)
-
-
-def _growth_error(appended: FileRange, root: str, problem: str, options: ReadOptions) -> ConfigError:
-    name = os.path.relpath(appended.path, root)
-    problem = f"{name} has grown, and its new bytes {problem}"
-    remedy = f"move {name} out of the source, put a copy of its first {appended.start} bytes in its place"
-    remedy += f", and the data that the source then lacks into another file; {TO_CHANGE_DATA}"
-    return options.error("hold the data of the checkpoint", f"a source where {problem} ({remedy})")
-
-
-def _begins_anew(appended: FileRange, options: ReadOptions) -> bool:
-    """Return whether bytes are further lines, or a further compressed stream as from ``gzip >>``."""
-    start = first_bytes(appended.path, 4)
-    encoding = bom_encoding(start) or options.encoding
-    if appended.format not in ("text", "jsonl") or encoding.lower().startswith(("utf-16", "utf-32")):
-        return False
-    if not appended.compressed or start.startswith(read_range(appended, 0, MAGIC_BYTES)):
-        return True
-    return bool(TextContent(appended, options.encoding).read(0, 1))  # zstd has two kinds of frames
-
-
-def _is_being_written(streams: FileRange, options: ReadOptions) -> bool:
-    if time.time() - os.path.getmtime(streams.path) > WRITING_SECONDS:
-        return False
-    content = TextContent(streams, options.encoding)
-    content.read(sys.maxsize, 1)
-    return content.fails_at_end
 
 
 def _keep_new_files(before: ListedSource, known: Mapping[str, FileRange], listing: FileListing) -> None:
@@ -274,10 +218,7 @@ def _keep_new_files(before: ListedSource, known: Mapping[str, FileRange], listin
     identities |= {(f.size, probe(f.path, f.size)) for f in listing.files if f.path in known and f.size not in ends}
     listing.files = [file for file in listing.files if file.path not in known]
     left_out = set(before.left_out or ())
-    forms = {without_compression(path): file for path, file in known.items()}
     listing.ignore(IgnoreReason.EARLIER, lambda file: listing.found.name(file.path) in left_out)
-    namesakes = ((file, forms.get(without_compression(file.path))) for file in listing.files)
-    listing.ignore_copies({file: original for file, original in namesakes if original})
     identities |= set(before.copies)  # their originals may have been renamed
     sizes = {size for size, _ in identities}
     listing.ignore(
@@ -289,4 +230,10 @@ def _keep_new_files(before: ListedSource, known: Mapping[str, FileRange], listin
     tokens = before.files()[0].has_tokens
     listing.ignore(IgnoreReason.TEXT if tokens else IgnoreReason.TOKENS, lambda file: file.has_tokens != tokens)
     if listing.is_dataset and all(entry.format != "text" for entry in before.entries):
-        listing.ignore(IgnoreReason.METADATA, lambda file: file.format == "text")
+        listing.ignore(IgnoreReason.BESIDE, lambda file: file.format == "text")
+    shards = {match.groups() for path in known if (match := SHARD.fullmatch(path))}
+    names = {name for name, _ in shards}
+    matches = {file: match for file in listing.files if (match := SHARD.fullmatch(file.path)) and match[1] in names}
+    listing.ignore(IgnoreReason.GENERATION, lambda file: file in matches and matches[file].groups() not in shards)
+    stems = {without_format(path): path for path in known}
+    listing.ignore(IgnoreReason.STEM, lambda file: stems.setdefault(without_format(file.path), file.path) != file.path)

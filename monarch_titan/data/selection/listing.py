@@ -3,8 +3,7 @@
 A file that is named by itself is always read. ``ambiguity`` refuses the folders that these rules cannot decide.
 
 Ignored are cards and metadata; caches and the folders of runs; a link to, or another compression of, a file that is
-read; hidden and empty files, Git LFS pointers and unknown formats; and token files beside text, which were probably
-made from it.
+read; other splits; hidden and empty files, Git LFS pointers and unknown formats; and token files beside text.
 """
 
 from __future__ import annotations
@@ -13,13 +12,11 @@ import enum
 import mimetypes
 import os
 import re
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from monarch_titan.data.documents import ReadOptions
+from monarch_titan.data.documents import ReadOptions, UnusableDocument
 from monarch_titan.data.file_ranges import (
-    ROW_FORMATS,
     FileRange,
     first_bytes,
     format_of,
@@ -27,7 +24,7 @@ from monarch_titan.data.file_ranges import (
     suffixes,
 )
 from monarch_titan.data.formats.json_array import JsonArray, is_json_array
-from monarch_titan.data.formats.rows import begin_alike
+from monarch_titan.data.formats.rows import first_row
 from monarch_titan.data.selection.search import FoundFiles, search
 from monarch_titan.data.selection.splits import find_splits, is_script
 from monarch_titan.errors import ConfigError
@@ -41,9 +38,14 @@ CARD = re.compile(
 METADATA = re.compile(
     r"(merges|vocab|requirements|urls|(md5|sha\d*|check)sums?)\.txt"
     r"|(dataset_(dict|infos?)|state|meta(data)?|index|tokenizer|vocab)\.json|meta\.pkl"
-    r"|.*\.(idx|index|metadata|crc|md5|sha256|lock|log|toml|ya?ml|sh)|_[^.]*",
+    r"|.*\.(idx|index|metadata|crc|md5|sha256|lock|log|out|err|toml|ya?ml|sh)|_[^.]*",
     re.IGNORECASE,
 )
+
+DESCRIPTIONS = re.compile(
+    r"(.*[._-])?(config|index|info|manifest|map|meta(data)?|stat(istic)?s|summary)\.jsonl?", re.IGNORECASE
+)
+"""Files with such a name are metadata, unless they begin with a document."""
 
 CACHE = re.compile(r"cache-[0-9a-f_of]+\.arrow|.*indexmap.*\.npy|.*-(document|sample|shuffle)_index\.npy")
 
@@ -52,7 +54,7 @@ NOT_IDS = re.compile(r"(.*[._-])?(masks?|labels|position_ids|token_type_ids|offs
 LFS_POINTER = re.compile(rb"version https://git-lfs\S+\s+oid \S+\s+size (\d+)\s*")
 
 CONVERTED = (".jsonl", ".jsonl.gz", ".jsonl.zst", ".ndjson", ".parquet")
-"""A JSON array beside a file of its name with such an ending is a copy, if they begin alike."""
+"""A JSON array is ignored beside a file of its stem with such an ending."""
 
 
 class IgnoreReason(enum.StrEnum):
@@ -64,6 +66,10 @@ class IgnoreReason(enum.StrEnum):
     METADATA = "metadata"
     CACHE = "cache"
     COPY = "copy"
+    STEM = "the stem of another file"
+    GENERATION = "another number of shards"
+    REFUSED = "unusable"
+    BESIDE = "plain text beside a dataset"
     LFS = "Git LFS pointer"
     MEDIA = "not text"
     UNKNOWN = "unknown format"
@@ -73,7 +79,7 @@ class IgnoreReason(enum.StrEnum):
     TEXT = "text beside tokens"
     CHATS = "chats beside text"
     SPLIT = "another split"
-    UNFINISHED = "an unfinished last line or stream"
+    UNFINISHED = "an unfinished last line"
     EARLIER = "not read when the run began"
 
 
@@ -85,8 +91,6 @@ class FileListing:
     files: list[FileRange] = field(default_factory=list)
     ignored: dict[str, tuple[IgnoreReason, int]] = field(default_factory=dict)
     """Path -> reason and bytes. Those of an LFS pointer are the bytes that it stands for."""
-    originals: dict[FileRange, FileRange] = field(default_factory=dict)
-    """A file -> the namesake whose copy it is taken for. ``copies`` compares the two."""
     splits: dict[str, str] = field(default_factory=dict)
     """Path -> ``train``, ``validation`` or ``test``, for files of a known format whose names say so."""
     is_dataset: bool = False
@@ -96,11 +100,6 @@ class FileListing:
         """Move some of the files to the ignored ones."""
         self.ignored |= {file.path: (reason, file.size) for file in self.files if which(file)}
         self.files = [file for file in self.files if file.path not in self.ignored]
-
-    def ignore_copies(self, originals: Mapping[FileRange, FileRange]) -> None:
-        """Ignore the files that are taken for copies of others."""
-        self.originals |= originals
-        self.ignore(IgnoreReason.COPY, lambda file: file in originals)
 
 
 def list_files(path: str | None, options: ReadOptions, *, tokens: bool | None = None) -> FileListing:
@@ -112,10 +111,16 @@ def list_files(path: str | None, options: ReadOptions, *, tokens: bool | None = 
     """
     listing = FileListing(found=search(path, options))
     for each in listing.found.paths:
-        _add(listing, each, options)
+        # A pattern such as docs/**/*.md asks for the README of each subfolder, too.
+        is_wanted = listing.found.kind == "pattern" and "/" in listing.found.name(each) and bool(options.rules.order)
+        _add(listing, each, options, reads_card=is_wanted and suffixes(str(path)) == suffixes(each) != ("", ""))
     if listing.found.kind in ("file", "standard library"):
         return listing
-    listing.ignore_copies(dict(_converted_arrays(listing.files, options)))
+    paths = {file.path for file in listing.files}
+    converted = (file for file in listing.files if any(without_format(file.path) + end in paths for end in CONVERTED))
+    listing.ignore(
+        IgnoreReason.STEM, {file for file in converted if is_json_array(file) and not file.compressed}.__contains__
+    )
     _ignore_duplicates(listing)
     listing.splits = find_splits(listing.found, listing.files)
     has_card = any(reason is IgnoreReason.CARD for reason, _ in listing.ignored.values())
@@ -123,21 +128,30 @@ def list_files(path: str | None, options: ReadOptions, *, tokens: bool | None = 
     others = [file for file in listing.files if tokens is not False or not file.has_tokens]
     if any(file.has_tokens or (listing.is_dataset and file.format != "text") for file in others):
         listing.ignore(IgnoreReason.SCRIPT, is_script)
+    present = {listing.splits.get(file.path, "train") for file in listing.files}
+    preferred = ("validation", "test", "train") if options.held_out else ("train", "validation", "test")
+    split = next((each for each in preferred if each in present), "")
+    listing.ignore(IgnoreReason.SPLIT, lambda file: listing.splits.get(file.path, "train") != split)
     if len({file.has_tokens for file in listing.files}) == 2:
         wanted = bool(options.dtype) if tokens is None else tokens
         listing.ignore(IgnoreReason.TEXT if wanted else IgnoreReason.TOKENS, lambda file: file.has_tokens != wanted)
     return listing
 
 
-def _add(listing: FileListing, path: str, options: ReadOptions) -> None:
+def _add(listing: FileListing, path: str, options: ReadOptions, *, reads_card: bool) -> None:
     size = os.path.getsize(path)
     chosen = listing.found.kind in ("file", "standard library")
     reason = (None if chosen else _reason_by_name(os.path.basename(path))) if size else IgnoreReason.EMPTY
+    if reason is IgnoreReason.CARD and reads_card:
+        reason = None
     if reason is None and 100 < size < 200 and (pointer := LFS_POINTER.fullmatch(first_bytes(path, size))):
         reason = IgnoreReason.LFS
         size = int(pointer[1])
     if reason is None and suffixes(path) == (".json", "") and not chosen:
         reason = _reason_for_json(FileRange(path, size, "jsonl"), options)
+    if reason in (None, IgnoreReason.NOT_LINES) and not chosen and DESCRIPTIONS.fullmatch(os.path.basename(path)):
+        is_unusable = reason or isinstance(first_row(FileRange(path, size, "jsonl"), options), UnusableDocument)
+        reason = IgnoreReason.METADATA if is_unusable else None
     if reason is None and (kind := format_of(path)) is not None:
         listing.files.append(FileRange(path, size, kind))
         return
@@ -176,35 +190,13 @@ def without_format(path: str) -> str:
     return os.path.splitext(without_compression(path))[0]
 
 
-def converted_files(
-    files: Iterable[FileRange], options: ReadOptions, known: Iterable[FileRange] = ()
-) -> Iterator[tuple[FileRange, FileRange]]:
-    """Yield pairs such as ``a.jsonl`` and an ``a.parquet`` that was made from it. The second is never ``known``."""
-    by_name: defaultdict[str, list[FileRange]] = defaultdict(list)
-    for is_new, group in ((False, known), (True, files)):
-        for file in (each for each in group if each.format in ROW_FORMATS):
-            namesakes = by_name[without_format(file.path)]
-            if is_new and (first := next((each for each in namesakes if begin_alike(each, file, options)), None)):
-                yield first, file
-            namesakes.append(file)
-
-
-def _converted_arrays(files: list[FileRange], options: ReadOptions) -> Iterator[tuple[FileRange, FileRange]]:
-    """Yield each JSON array whose rows another of the files has in a second format, and that file."""
-    by_path = {file.path: file for file in files}
-    for array in (file for file in files if suffixes(file.path) == (".json", "")):
-        others = filter(None, (by_path.get(without_format(array.path) + ending) for ending in CONVERTED))
-        if other := next((each for each in others if is_json_array(array) and begin_alike(array, each, options)), None):
-            yield array, other
-
-
 def _ignore_duplicates(listing: FileListing) -> None:
     """Keep one of the links to a file, and one of its compressed forms. Plain files come first."""
     found = listing.found
     seen = set()
     links = set()
     forms: dict[str, FileRange] = {}
-    originals = {}
+    others = set()
     root = os.path.realpath(found.root)
 
     def real(path: str) -> str:
@@ -215,10 +207,10 @@ def _ignore_duplicates(listing: FileListing) -> None:
         if real(file.path) in seen:
             links.add(file.path)
         elif first != file:
-            originals[file] = first
+            others.add(file.path)
         seen.add(real(file.path))
     listing.ignore(IgnoreReason.COPY, lambda file: file.path in links)
-    listing.ignore_copies(originals)
+    listing.ignore(IgnoreReason.STEM, lambda file: file.path in others)
     targets = set(found.links.values())
     for path, (_, size) in listing.ignored.items():
         if path not in found.links and real(path) in targets:  # as the blobs in a cache of the Hugging Face Hub

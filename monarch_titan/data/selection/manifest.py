@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
 from monarch_titan.checkpoints.folder.step_files import DATA_MANIFESTS
+from monarch_titan.data.documents import EARLIER_RULES, SourceRules
 from monarch_titan.data.file_ranges import FileRange, Format
 from monarch_titan.data.positions import SourceDivision
 from monarch_titan.runtime import shared_files
@@ -92,13 +93,14 @@ class ListedSource:
     first_sizes: list[tuple[int, int]] = field(default_factory=list)
     """The index of each edited entry, and its size when it was listed."""
     copies: list[tuple[int, int]] = field(default_factory=list)
-    """The ``ManifestEntry.mark`` of each ignored copy that has been compared with its original."""
+    """The ``ManifestEntry.mark`` of each file that version 0.8.0 has found to repeat another. They stay unread."""
     chats: bool = False
     """Whether its rows with messages are read, as in all sources that version 0.3.0 or a later one has begun."""
     skips_incomplete: bool = False
     """See ``ReadOptions``. True in all sources that version 0.4.0 or a later one has begun."""
     reads_separator: bool = False
     """The value of ``ReadOptions.reads_separator`` when the source was begun. Positions depend on it."""
+    rules: SourceRules = EARLIER_RULES
 
     @property
     def reshardings(self) -> int:
@@ -138,5 +140,6 @@ def _source_of(table: dict[str, Any]) -> ListedSource:
         "division": table.get("division") and SourceDivision.of(table["division"]),
         "first_sizes": list(map(tuple, table.get("first_sizes", ()))),
         "copies": list(map(tuple, table.get("copies", ()))),
+        "rules": SourceRules(*table.get("rules", ())),
     }
     return ListedSource(**table | parts)

@@ -15,20 +15,16 @@ SPLITS = {
     **dict.fromkeys(("test", "testing"), "test"),
 }
 
-TOPICS = frozenset({"dev", "evaluation", "testing", "training"})
-"""Unless some file is for training, these name a split only at the end of a name. ``dev-ops`` is a topic."""
-
-FEW_FILES = 16
-"""Number of files up to which a text such as ``corpus_test.txt`` is a split."""
+FINAL = frozenset({"heldout", "holdout", "val", "valid", "validation"})
+"""These name a split at the end of any name. The others must be the whole name, or beside a name with ``train``."""
 
 
 class _Named(NamedTuple):
     split: str
     alone: bool
     """Whether the word is the whole name of a folder or of the file, apart from numbers."""
-    last: bool
-    """Whether it ends a name that has no spaces."""
-    topic: bool
+    final: bool
+    """Whether it is one of ``FINAL``, and ends a name that has no spaces."""
     in_folder: bool
 
 
@@ -45,17 +41,16 @@ def find_splits(found: FoundFiles, files: list[FileRange]) -> dict[str, str]:
     named = {
         file: max(counted, key=lambda each: each.alone and by_folder)
         for file, words in mentions.items()
-        if (counted := [each for each in reversed(words) if training or not each.topic])
+        if (counted := [each for each in reversed(words) if training or each.alone or each.final])
     }
     if not any(each.split == "train" and each.alone for each in named.values()):  # code has a folder of tests
         named = {file: each for file, each in named.items() if not is_script(file)}
     # Among books or articles, "blood test.txt" is no split.
     in_splits = any(each.split == "train" for each in named.values()) and 2 * len(named) >= len(files)
-    clear = ("validation", "test") if len(files) <= FEW_FILES else ("validation",)
     return {
         file.path: each.split
         for file, each in named.items()
-        if file.format != "text" or in_splits or each.alone or (each.last and each.split in clear)
+        if file.format != "text" or in_splits or each.alone or each.final
     }
 
 
@@ -67,9 +62,8 @@ def _mentions(name: str, *, script: bool) -> list[_Named]:
         words = _words(part)
         for number, word in enumerate(words, 1):
             if word in SPLITS:
-                last = number == len(words)
-                topic = word in TOPICS and number < len(words)
-                found.append(_Named(SPLITS[word], len(words) == 1, last and " " not in part, topic, depth < len(parts)))
+                final = word in FINAL and number == len(words) and " " not in part
+                found.append(_Named(SPLITS[word], len(words) == 1, final, depth < len(parts)))
     return found
 
 

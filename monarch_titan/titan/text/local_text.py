@@ -7,18 +7,20 @@ import itertools
 import os
 import pickle
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from monarch_titan import upstream
 from monarch_titan.checkpoints.folder.reader_keys import named_part, readers_in
 from monarch_titan.checkpoints.folder.step_files import DATA_LAYOUT, FINGERPRINTS
 from monarch_titan.data.documents import ReadOptions
-from monarch_titan.data.reading.dealers import DocumentDealer, PieceDealer
-from monarch_titan.data.reading.packing import Tokenizer
+from monarch_titan.data.reading.dealers import DocumentDealer
+from monarch_titan.data.reading.lanes import dealer_of
+from monarch_titan.data.reading.long_documents import Tokenizer
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.selection.manifest import ListedSource, read_manifest
-from monarch_titan.data.sources import ConfiguredSource, configured
+from monarch_titan.data.sources import ConfiguredSource, configured, new_rules
 from monarch_titan.errors import ConfigError
 from monarch_titan.installation.stock import is_running
 from monarch_titan.stored.indexed_corpus import IndexedCorpus
@@ -38,17 +40,22 @@ SPECIAL_INPUTS = "special_inputs"
 """The key of the special tokens that the model reads in its data."""
 
 
-def sources_of(config: Any, section: str = "dataloader", **options: Any) -> list[ConfiguredSource]:
+def sources_of(config: Any, section: str, seed: int, **options: Any) -> list[ConfiguredSource]:
     """Return the sources in a dataloader's configuration, with further ``ReadOptions``. Raises ConfigError."""
-    own = {name: getattr(config, name) for name in ("encoding", "dtype", "text_field")}
+    own = {"encoding": config.encoding, "dtype": config.dtype, "field": config.text_field}
     defaults = ReadOptions(option=f"{section}.dataset_path", **own, **options)
-    return configured(config.dataset_path, config.sources, defaults)
+    rules = new_rules(seed if config.shuffle and not defaults.held_out else None, len(config.sources))
+    return configured(config.dataset_path, config.sources, replace(defaults, rules=rules))
 
 
 class WithManifest:
-    """The base of a dataloader's configuration that has the field ``_manifest``, which is no option."""
+    """The base of a dataloader's configuration with the fields ``_manifest`` and ``_place``, which are no options."""
 
     __slots__ = ()
+
+    def place_in(self, section: str, seed: int) -> None:
+        """Tell the dataloader its table and ``debug.seed``, which it needs without a manifest."""
+        self._place = section, seed  # type: ignore[misc]
 
     @property
     def manifest(self) -> str | None:
@@ -90,7 +97,7 @@ def open_texts(
 def _open(config: Any, tokenizer: Any, seq_len: int) -> list[tuple[DocumentDealer | None, float]]:
     """Return the documents and the weight of each source, in the order of the positions."""
     size = tokenizer.get_vocab_size() if hasattr(tokenizer, "get_vocab_size") else None
-    sources = sources_of(config, vocab_size=size, eos_id=getattr(tokenizer, "eos_id", None))
+    sources = sources_of(config, *config._place, vocab_size=size, eos_id=getattr(tokenizer, "eos_id", None))
     if config.manifest is None:
         return [(_dealer(each, None, seq_len), each.weight) for each in sources]
     pairs = ((None if each.number is None else sources[each.number], each) for each in read_manifest(config.manifest))
@@ -105,7 +112,7 @@ def _dealer(source: ConfiguredSource, listed: ListedSource | None, seq_len: int)
     corpus = Corpus.of(source.path, source.options, listed)
     if listed is not None and listed.division is None:
         return NumberedDocuments(corpus, listed.layouts)
-    return PieceDealer(corpus, seq_len, None if listed is None else listed.division)
+    return dealer_of(corpus, seq_len, None if listed is None else listed.division)
 
 
 def reopened(state: dict[str, Any], texts: LocalTextDataset) -> dict[str, Any]:
@@ -157,7 +164,7 @@ def input_record(options: TitanOptions, loader: Any, tokenizer: Any) -> dict[str
     own = [each for each in corpora if isinstance(each, Corpus)]
     if getattr(tokenizer, "has_chat_template", False) and any(each.begins_with_chats() for each in own):
         return {}  # the template decides, in training as in use
-    tokens = [each for each in own if each.files[0].has_tokens]
+    tokens = [each for each in own if each.holds_ids()]
     special = special_ids(tokenizer)
     read = {number for each in tokens for number in each.first_inputs() & special}
     if not tokens or len(tokens) < len(corpora):

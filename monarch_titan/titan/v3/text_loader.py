@@ -39,16 +39,21 @@ class LocalTextDataLoader(ParallelAwareDataloader):
         encoding: str = UTF_8
         """Encoding of text and ``.jsonl`` files that have no byte order mark, such as ``cp1252``."""
 
-        text_field: str = "text"
-        """Field of JSON objects, or column of tables, that holds the text or the chat."""
+        text_field: str | None = None
+        """Field of JSON objects, or column of tables, that holds the text, the chat or the tokens. By default,
+        ``input_ids`` in a table, else ``text`` or the fields of a chat."""
+
+        shuffle: bool = True
+        """Shuffle each new source by ``debug.seed``. Otherwise, and in validation, keep the order of its files."""
 
         dtype: DType | None = None
         """Type of the ids in token files that have neither a header nor an index."""
 
         _manifest: str | None = None
+        _place: tuple[str, int] = ("dataloader", 0)
 
         infinite: bool = True
-        """Restart in a different order after all documents have been read."""
+        """Begin again after all documents have been read."""
 
     stays_at_end = False
     """Whether the position after the last batch is the end of the data, and not the start of the next epoch."""

@@ -1,8 +1,10 @@
 """The sequence length and the schedule that are chosen for a published model fit its data, and are chosen once."""
 
 import gzip
+import itertools
 import json
 import random
+import shutil
 
 import pyarrow
 import pyarrow.parquet
@@ -71,7 +73,7 @@ def require_chats(model, rows, tmp_path, *options):
         start.check_job()
 
 
-@pytest.mark.parametrize(("rows", "few", "many"), [(10, 1, 2), (100, 10, 11), (3000, 20, 120)])
+@pytest.mark.parametrize(("rows", "few", "many"), [(100, 2, 3), (3000, 20, 120)])
 @pytest.mark.last_case_in_ci
 def test_template_may_cost_only_a_few_chats(model, tmp_path, rows, few, many):
     question = {"role": "user", "content": "Q"}
@@ -82,14 +84,27 @@ def test_template_may_cost_only_a_few_chats(model, tmp_path, rows, few, many):
         return [{"messages": [question, each]} for each in [answer] * (rows - calls) + [call] * calls]
 
     require_chats(model, chats(few), tmp_path)
-    with pytest.raises(ConfigError, match=r"template renders in full, got \d+ of \d+ checked rows .* has tool_calls"):
+    with pytest.raises(ConfigError, match=r"2% of unusable rows, got \d+ among \d+ checked rows: .* has tool_calls"):
         require_chats(model, chats(many), tmp_path)
 
 
-def test_chats_beyond_the_context_are_refused_unless_the_user_sets_the_length(chosen):
-    with pytest.raises(ConfigError, match=r"model's 1,500 tokens, got 8\d% .* training\.seq_len=1500"):
-        chosen([20] * 20 + [2000])
-    assert chosen([20] * 20 + [2000], "training.seq_len=64").seq_len == 64
+def test_long_chats_count_as_unusable_unless_the_user_sets_the_length(chosen):
+    def check_job(*options):
+        with without_starting(chosen([20] * 20 + [2000], *options).config) as start:
+            start.check_job()
+
+    with pytest.raises(ConfigError, match=r"got 1 among 21 checked rows: .* or set it to 1500 to skip them"):
+        check_job()
+    check_job("training.seq_len=1500")
+
+
+def test_new_run_makes_one_pass_unless_the_user_sets_its_length_and_a_resumed_one_does_as_before(chosen, tmp_path):
+    assert not chosen([20]).data.infinite and not chosen([20], "torchtitan.train_from_scratch=true").data.infinite
+    assert chosen([20], "training.steps=9").data.infinite
+    for first, later in itertools.permutations([(), ("training.steps=9",)]):
+        saved(options := chosen([20], *first), tmp_path)
+        assert chosen([20], *later).data.infinite == options.data.infinite
+        shutil.rmtree(tmp_path / "run")
 
 
 def test_schedule_of_one_pass_ends_with_the_data_but_the_run_may_go_on(chosen):
@@ -100,7 +115,11 @@ def test_schedule_of_one_pass_ends_with_the_data_but_the_run_may_go_on(chosen):
     assert options.schedule.min_lr_factor == 0.1
     assert chosen(answers * 10, ONE_PASS).steps == 6000
     assert chosen(answers, ONE_PASS, "lr_scheduler.total_steps=3000").steps == 3000
-    for more in ([], [ONE_PASS, "training.steps=20"], [ONE_PASS, "lr_scheduler.min_lr_factor=0"]):
+    for more in (
+        ["dataloader.infinite=true"],
+        [ONE_PASS, "training.steps=20"],
+        [ONE_PASS, "lr_scheduler.min_lr_factor=0"],
+    ):
         assert chosen(answers, *more).schedule_steps is None
 
 

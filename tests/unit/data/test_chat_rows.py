@@ -14,6 +14,7 @@ from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.sources import configured
 from monarch_titan.errors import ConfigError
 from tests.support.chats import write_rows
+from tests.support.data_files import check_files
 from tests.support.published import turns
 from tests.support.text_files import resumes_everywhere
 
@@ -82,7 +83,7 @@ def saved(folder, rows):
 def test_each_shape_gives_its_messages_from_each_format(tmp_path, shape, field):
     row, messages = ROWS[shape]
     for path in saved(tmp_path, [row | {"id": 1}]):
-        (chat,) = read(path, text_field=field)
+        (chat,) = read(path, field=field)
         assert (chat.messages, chat.unused) == (messages, ("id",)), path
 
 
@@ -95,7 +96,7 @@ def test_file_may_mix_shapes(tmp_path):
 @pytest.mark.parametrize("field", ["completion", "chosen"])
 def test_named_field_of_answers_gets_its_prompt(tmp_path, field):
     for path in saved(tmp_path, [{"prompt": "Q", field: [ANSWER]}]):
-        assert read(path, text_field=field)[0].messages == turns("Q", "A")
+        assert read(path, field=field)[0].messages == turns("Q", "A")
 
 
 def test_unwanted_answer_is_skipped_without_counting_as_broken(tmp_path):
@@ -104,18 +105,12 @@ def test_unwanted_answer_is_skipped_without_counting_as_broken(tmp_path):
         assert '"label": false' in row.why and not row.broken
 
 
-@pytest.mark.parametrize("field", ["text", "output"])
-def test_chat_that_is_read_as_plain_text_gets_a_warning(tmp_path, field):
+def test_rows_with_a_text_and_a_chat_need_the_field(tmp_path):
     for path in saved(tmp_path, [{"instruction": "Q", "output": "A", "text": "Q A"}]):
-        (warning,) = take_inventory(configured(str(path), [], ReadOptions(text_field=field))).warnings
-        assert f'only the field "{field}" is read' in warning
-
-
-def test_title_in_the_field_text_does_not_replace_its_chat(tmp_path):
-    for path in saved(tmp_path, [{"text": "Hi", "messages": turns("Say it.", "Hello there.")}]):
-        with pytest.raises(ConfigError, match=r'"text" that lacks their answers.*text_field = "messages"'):
-            take_inventory(configured(str(path), [], ReadOptions()))
-        assert take_inventory(configured(str(path), [], ReadOptions(text_field="messages"))).chats
+        with pytest.raises(ConfigError, match='text_field must be set if rows have both "text" and "output"'):
+            check_files(path)
+        assert check_files(path, text_field="text").warnings == []
+        assert take_inventory(configured(str(path), [], ReadOptions(field="messages"))).chats
 
 
 def test_json_type_of_arrow_is_decoded_at_any_depth(tmp_path):
@@ -127,7 +122,7 @@ def test_json_type_of_arrow_is_decoded_at_any_depth(tmp_path):
     lists = {"messages": as_json(turns("Q", "A")), "tools": tools}
     table = pyarrow.table({name: pyarrow.ListArray.from_arrays([0, len(each)], each) for name, each in lists.items()})
     pyarrow.parquet.write_table(table, tmp_path / "rows.parquet")
-    (chat,) = read(tmp_path / "rows.parquet", text_field="messages")
+    (chat,) = read(tmp_path / "rows.parquet", field="messages")
     assert (chat.messages, chat.tools) == (turns("Q", "A"), [{"name": "f", "parameters": schema}])
 
 
@@ -153,8 +148,8 @@ def test_text_stays_text_whatever_it_resembles(tmp_path):
     chat = json.dumps(turns("Q", "A"))
     path = tmp_path / "rows.parquet"
     pyarrow.parquet.write_table(pyarrow.table({"content": [users, chat], "label": [b"\xff", b"\xff"]}), path)
-    assert read(path, text_field="content")[0] == users
-    assert read(path, text_field="content", skips_incomplete=False) == [users, chat]
+    assert read(path, field="content")[0] == users
+    assert read(path, field="content", skips_incomplete=False) == [users, chat]
 
 
 def test_settings_and_ids_are_no_chats(tmp_path):

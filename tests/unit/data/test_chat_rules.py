@@ -10,9 +10,9 @@ from unittest import mock
 import pytest
 import transformers
 
-from monarch_titan.data.chat.chats import IGNORED, label_chat
+from monarch_titan.data.chat.chats import label_chat
 from monarch_titan.data.chat_rows import ChatRow, read_chat
-from monarch_titan.data.documents import UnusableDocument
+from monarch_titan.data.documents import IGNORED, UnusableDocument
 from tests.support.chats import LAST_TURN, PLAIN, PROMPT, tokenizer
 from tests.support.published import save_model, turns
 

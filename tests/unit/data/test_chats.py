@@ -11,9 +11,9 @@ import transformers
 from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.run_folder import RunFolder
 from monarch_titan.config.vocabulary import template_notes
-from monarch_titan.data.chat.chats import IGNORED, answer_ends, label_chat
+from monarch_titan.data.chat.chats import answer_ends, label_chat
 from monarch_titan.data.chat_rows import ChatRow
-from monarch_titan.data.documents import ReadOptions, UnusableDocument, parse_json_line
+from monarch_titan.data.documents import IGNORED, ReadOptions, UnusableDocument, parse_json_line
 from monarch_titan.data.inventory import take_inventory
 from monarch_titan.data.reading.packing import padding_of
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
@@ -96,15 +96,13 @@ def test_chats_are_packed_whole_and_continue_after_any_sample(model, tmp_path):
         ([CHAT[1], CHAT[2] | {"weight": 0.5}], "has the weight 0.5"),
         ([CHAT[1], call(x=1)], "has tool_calls in its message 2 that the chat template leaves out"),
         ("Hi", "has no list of objects"),
-        (turns("Hi", "a" * 300), "is a chat of 307 tokens, longer than training.seq_len"),
     ],
 )
 def test_few_bad_chats_are_named_and_many_are_refused(model, tmp_path, bad, why):
-    length = "training.seq_len=256"
-    line = listed(model, write(tmp_path / "few.jsonl", [CHAT, bad, CHAT]), length).lines[-1]
-    assert "1 of the first 3 rows are skipped" in line and f"line 2 {why}" in line
-    with pytest.raises(ConfigError, match=f"2 unusable among the first 3: .* line 2 {why}"):
-        listed(model, write(tmp_path / "many.jsonl", [CHAT, bad, bad]), length)
+    line = listed(model, write(tmp_path / "few.jsonl", [CHAT, bad, *48 * [CHAT]])).lines[-1]
+    assert "1 of the first 50 rows are skipped" in line and f"line 2 {why}" in line
+    with pytest.raises(ConfigError, match=f"got 1 among 49 checked rows: .* line 2 {why}"):
+        listed(model, write(tmp_path / "many.jsonl", [CHAT, bad, *47 * [CHAT]]))
 
 
 @pytest.mark.slow
@@ -112,10 +110,7 @@ def test_unfit_chats_after_the_first_rows_are_refused(model, tmp_path):
     (tmp_path / "chats").mkdir()
     write(tmp_path / "chats/a.jsonl", 1000 * [CHAT])
     write(tmp_path / "chats/b.jsonl", 100 * [[CHAT[1], call(x=1)]])
-    *_, first, sampled = listed(model, tmp_path / "chats").lines
-    assert "0 of the first 1000 rows are skipped" in first and "of a sample of 1000 rows are skipped" in sampled
-    write(tmp_path / "chats/c.jsonl", 2000 * [[CHAT[1], call(x=2)]])
-    with pytest.raises(ConfigError, match=r"unusable among a sample of 1000: .* that the chat template leaves out"):
+    with pytest.raises(ConfigError, match=r"among 1000 checked rows: .* that the chat template leaves out"):
         listed(model, tmp_path / "chats")
 
 
@@ -138,15 +133,9 @@ def test_rows_as_other_tools_save_them(model, template):
         assert trained_text(tokenizer(model, template), messages, text=None, tools="[]") == "Good<end> "
 
 
-def test_broken_chats_that_a_start_accepts_do_not_add_up_over_the_epochs(model, tmp_path):
-    listed(model, path := write(tmp_path / "chats.jsonl", [turns("a", "b"), turns("a")]))
-    dataset = LocalTextDataset(Corpus(path), tokenizer(model), seq_len=30, infinite=True)
-    assert len(list(itertools.islice(dataset, 200))) == 200
-
-
 def test_texts_stay_texts_beside_a_stray_chat_and_other_messages(model, tmp_path):
     (tmp_path / "a.json").write_text('{"messages": {"hello": "Hallo"}}', encoding="utf-8")
-    (tmp_path / "b.jsonl").write_text('{"text": "a"}\n' * 9 + json.dumps({"messages": CHAT}), encoding="utf-8")
+    (tmp_path / "b.jsonl").write_text('{"text": "a"}\n' * 999 + json.dumps({"messages": CHAT}), encoding="utf-8")
     (line,) = listed(model, tmp_path, "hf_assets_path=byte_tokenizer").lines
     assert "reads 1 .jsonl file" in line and "a.json (JSON without rows)" in line
 

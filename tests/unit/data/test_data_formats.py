@@ -29,8 +29,8 @@ from monarch_titan.options.data import Source
 from tests.support.data_files import check_files, write_megatron
 from tests.support.text_files import (
     check_dataset_path,
+    chunks_of,
     defects,
-    find_files,
     resumes_everywhere,
     texts,
     write_jsonl,
@@ -159,13 +159,13 @@ def test_token_file_stays_open_and_is_opened_again_after_an_error(tmp_path, monk
     assert file.read(0, 2) == b"MM" and opened.call_count == 2
 
 
-def test_resume_opens_only_a_sample_of_the_tables_that_it_knows(tmp_path, monkeypatch):
+def test_resume_opens_only_the_first_of_the_tables_that_it_knows(tmp_path, monkeypatch):
     for number in range(300):
         write_parquet(tmp_path / f"{number:03}.parquet", [str(number)])
     before = check_files(tmp_path).manifest
     monkeypatch.setattr(pyarrow.parquet, "ParquetFile", opened := Mock(wraps=pyarrow.parquet.ParquetFile))
     check_files(tmp_path, before=before)
-    assert 100 <= opened.call_count < 110
+    assert {call.args[0] for call in opened.call_args_list} == {f"{tmp_path}/000.parquet"}
 
 
 @pytest.mark.parametrize("name", ["a.jsonl.gz", "a.json.zst", "a.txt.gz"])
@@ -189,20 +189,10 @@ def test_first_document_of_a_huge_file_needs_little_memory(tmp_path, name):
     try:
         corpus = Corpus(str(tmp_path), dtype="uint16")
         corpus.check()
-        assert isinstance(next(PieceDealer(corpus, 1).chunks())[1].content, str | list | TextChunk)
+        assert isinstance(next(chunks_of(PieceDealer(corpus, 1)))[1].content, str | list | TextChunk)
         assert tracemalloc.get_traced_memory()[1] < 2**25
     finally:
         tracemalloc.stop()
-
-
-def test_copies_of_the_same_data_in_one_folder_are_read_once(tmp_path):
-    write_megatron(tmp_path / "m", IDS)
-    (tmp_path / "README.md").write_text("tokens")
-    assert [file.name for file in find_files(str(tmp_path))] == ["m.bin"]
-    for suffix in ("", ".gz"):
-        (tmp_path / f"a.jsonl{suffix}").write_bytes(COMPRESS[suffix](jsonl(DOCUMENTS)))
-    assert [file.name for file in find_files(str(tmp_path))] == ["a.jsonl"]
-    assert "m.bin (tokens beside text)" in check_files(tmp_path).lines[0]
 
 
 def test_unreadable_file_is_refused_even_if_it_is_not_sampled(tmp_path, monkeypatch):

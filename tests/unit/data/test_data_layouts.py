@@ -1,6 +1,7 @@
 """Folders as people have them: each trains exactly its training documents, or is refused with a path that does."""
 
 import bz2
+import contextlib
 import gzip
 import json
 import lzma
@@ -21,6 +22,7 @@ from monarch_titan.options.data import Source
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from tests.support.data_files import Start, check_files, jsonl, numbered, parquet, write, write_megatron
 from tests.support.text_files import defects, resumes_everywhere, texts
+from tests.support.text_loaders import loader
 
 TRAIN, HELD_OUT = numbered("t", range(40)), numbered("v", range(10))
 CARD = "---\nlicense: mit\n---\n# A dataset\n" + "About it. " * 300
@@ -51,6 +53,15 @@ def saved_dataset(folder):
     load_from_disk(folder).map(lambda row: {"text": "other"})  # leaves a cache in the folder
     assert any(folder.glob("cache-*.arrow"))
     return folder
+
+
+def saved_twice(folder):
+    from datasets import Dataset
+
+    Dataset.from_dict({"text": TRAIN + HELD_OUT}).save_to_disk(folder, num_shards=3)
+    for file in folder.iterdir():
+        os.utime(file, (0, 0))
+    Dataset.from_dict({"text": TRAIN}).save_to_disk(folder, num_shards=2)
 
 
 def saved_splits(folder):
@@ -94,7 +105,7 @@ def hub_cache(folder, revisions=1):
             snapshot.mkdir(parents=True, exist_ok=True)
             (snapshot / name).symlink_to(blob)
         os.utime(snapshot, (number, number))
-    return write(folder, {"refs/main": "0" * 40})
+    return write(folder, {"refs/main": "0"})
 
 
 def linked(folder):
@@ -130,12 +141,11 @@ TRAINED = {
     "links": linked,
     "mask": with_mask,
     "to_json": files({"README.md": CARD, "train.json": ALL, "dataset_info.json": '{"splits": 1}'}),
-    "unpacked shard": files(
-        {"c4-0.json": HALF, "c4-0.json.gz": gzip.compress(HALF), "c4-1.json.gz": gzip.compress(REST)}
-    ),
-    "two compressions": files({"a.jsonl.gz": gzip.compress(ALL), "a.jsonl.xz": lzma.compress(ALL)}),
     "Spark": files({"part-0.ndjson": ALL, "_temporary/0/part-0.ndjson": HALF, "_SUCCESS": "", "_metadata": "x" * 9999}),
-    "small LFS pointer": files({"a.jsonl": ALL, "b.txt": pointer(5)}),
+    "negligible files": files({"a.jsonl": ALL, "b.txt": pointer(3), "c.csv": "abc"}),
+    "manifest": files({"a.jsonl.gz": gzip.compress(ALL), "manifest.jsonl": jsonl(TRAIN, "shard"), "stats.json": "{}"}),
+    "topics that end like splits": files({"penetration_testing.jsonl": HALF, "self_evaluation.jsonl": REST}),
+    "a topic with a test": files({"web.jsonl": HALF, "unit_test_generation.jsonl": REST}),
     "own run": files({"a.jsonl": ALL, "../run/events.jsonl": "{}"}),
     "other run": files({"a.jsonl": ALL, "old/events.jsonl": "{}", "old/config.toml": "#", "old/logs/a.jsonl": "{}"}),
     "model": files({"a.jsonl": ALL, "m/merges.txt": "a b", "m/vocab.json": '{"text": 1}', "m/config.json": "{\n}"}),
@@ -164,7 +174,16 @@ REFUSED = {
     "no name for training": files({"shard_0.jsonl": HALF, "shard_1.jsonl": REST, "held-out.jsonl": jsonl(HELD_OUT)}),
     "validation below": files({f"{text}.txt": text for text in TRAIN} | {"val/a.txt": HELD_OUT[0]}),
     "llm.c": files({"web_train_000001.bin": llm_c(TRAIN), "web_val_000000.bin": llm_c(HELD_OUT)}),
-    "larger CSV": files({"a.jsonl": ALL, "b.csv": "text\n" * 999}),
+    "CSV": files({"a.jsonl": ALL, "b.csv": "text\n" * 2}),
+    "other compression": files({"a.jsonl": ALL, "b.jsonl.lz4": "compressed"}),
+    "unpacked shard": files(
+        {"c4-0.json": HALF, "c4-0.json.gz": gzip.compress(HALF), "c4-1.json.gz": gzip.compress(REST)}
+    ),
+    "two formats": files({"a.jsonl": ALL, "a.parquet": parquet(TRAIN)}),
+    "two generations": saved_twice,
+    "pages": files(
+        {f"{text}/README.md" if n % 2 else f"{text}.md": text for n, text in enumerate(TRAIN)} | {"a.rst": "API"}
+    ),
     "larger JSON": files({"a.jsonl": ALL, "b.json": json.dumps({"data": [{"text": "x" * 999}]}, indent=1)}),
     "versions": files({"train-v2.0.jsonl": ALL, "dev-v2.0.jsonl": jsonl(HELD_OUT)}),
     "examples": files({"training_examples.jsonl": ALL, "testing_examples.jsonl": jsonl(HELD_OUT)}),
@@ -205,20 +224,14 @@ def test_data_that_git_lfs_has_not_fetched_is_refused(tmp_path, path):
         check_files(tmp_path / path)
 
 
-@pytest.mark.parametrize(("name", "content"), [("b.jsonl", pointer(99)), ("b.jsonl.lz4", "compressed")])
-def test_small_part_that_cannot_be_read_is_refused_unless_it_is_another_split_or_a_copy(tmp_path, name, content):
-    write(tmp_path, {"a.jsonl": ALL, f"test-{name}": content, "a.jsonl.lz4": "compressed"})
-    check_files(tmp_path)
-    write(tmp_path, {name: content})
-    with pytest.raises(ConfigError, match=rf"must hold only data that can be read, got .* with {name} "):
-        check_files(tmp_path)
+def test_split_of_less_than_a_hundredth_is_left_out(tmp_path):
+    write(tmp_path, {"c4-train.00.jsonl": ALL * 100, "c4-validation.00.jsonl": jsonl(HELD_OUT)})
+    assert set(texts(tmp_path)) == set(TRAIN)
 
 
-def test_same_rows_in_two_formats_are_refused(tmp_path):
-    write(tmp_path, {"a.jsonl": jsonl(TRAIN), "a.parquet": parquet(HELD_OUT)})
-    check_files(tmp_path)
-    write(tmp_path, {"a.parquet": parquet(TRAIN)})
-    with pytest.raises(ConfigError, match=r"the same rows in a\.jsonl and a\.parquet: move one of them away"):
+def test_texts_with_several_endings_get_a_pattern_each(tmp_path):
+    write(tmp_path, {"a/b.md": "one", "c.md": "two", "d.txt": "three", "e.rst": "four"})
+    with pytest.raises(ConfigError, match=r"name '.*/\*\*/\*\.md' and .*/d\.txt in \[\[data\.sources\]\]"):
         check_files(tmp_path)
 
 
@@ -243,12 +256,6 @@ def test_line_of_a_source_names_what_is_read_and_what_is_ignored(tmp_path):
         f"data: {tmp_path}: reads 2 .jsonl files (1.1 kB); ignores 3 files (2.0 kB): README.md (card), "
         "c.csv and 1 more (unknown format); skips the folder _t (its name begins with _)"
     ]
-
-
-def test_link_does_not_hide_that_two_sources_share_a_file(tmp_path):
-    (tmp_path / "b").symlink_to(write(tmp_path / "a", {"x.jsonl": ALL}))
-    with pytest.raises(ConfigError, match=r"sources\.1\.path must share no file with dataloader\.sources\.0\.path"):
-        check_files(None, sources=[Source(path=str(tmp_path / name)) for name in "ab"])
 
 
 @pytest.mark.parametrize(
@@ -322,11 +329,37 @@ def test_arrow_file_is_read_from_any_position_and_up_to_its_damage(tmp_path):
     assert documents == TRAIN[:30] and isinstance(last, UnusableDocument)
 
 
-def test_reading_fails_if_more_than_a_tenth_of_the_compressed_files_is_unreadable(tmp_path):
-    write(tmp_path, {f"{n:03}.jsonl.gz": b"damaged" if n % 3 else gzip.compress(ALL) for n in range(300)})
-    check_files(tmp_path)  # the sampled ones are intact
-    with pytest.raises(ConfigError, match="at most a tenth is unreadable, got 31 damaged files"):
-        texts(tmp_path)
+@pytest.mark.parametrize(
+    ("name", "content", "message"),
+    [
+        ("x.jsonl.gz", gzip.compress(ALL * 9999)[:-9], "whole files"),
+        ("x.jsonl.xz", lzma.compress(ALL * 9999, preset=0)[:-9], "whole files"),
+        ("x.txt.gz", gzip.compress(ALL * 9999)[:-9], "whole files"),
+        ("x.json", json.dumps([{"text": "a"}] * 999)[:-9], "whole files"),
+        ("x.txt", ("a" * 99999 + "doesn\u2019t").encode("cp1252"), "name its encoding"),
+    ],
+    ids=lambda value: value if len(value) < 20 else "",
+)
+def test_one_file_among_many_that_is_cut_off_or_in_another_encoding_is_refused(tmp_path, name, content, message):
+    write(tmp_path, {f"{n:03}.jsonl": ALL for n in range(200)} | {name: content})
+    with pytest.raises(ConfigError, match=f"(?=.*{message}).*{name}"):
+        check_files(tmp_path)
+
+
+@pytest.mark.parametrize(("rows", "broken", "is_refused"), [(100, 2, False), (100, 3, True), (9000, 400, True)])
+def test_two_in_a_hundred_rows_may_be_unusable_beside_empty_ones(tmp_path, rows, broken, is_refused):
+    good = rows - broken
+    write(tmp_path, {"a.jsonl": jsonl(["a", ""] * (good // 2) + [None] * (broken - 1)) + b"{no JSON}\n"})
+    with pytest.raises(ConfigError, match="at most 2% of unusable rows") if is_refused else contextlib.nullcontext():
+        check_files(tmp_path)
+    with pytest.raises(ConfigError, match="at most 2% of unusable rows") if is_refused else contextlib.nullcontext():
+        next(iter(loader(str(tmp_path))))  # as under torchrun
+
+
+@pytest.mark.parametrize(("other", "advice"), [("id", 0), ("question", 1)])
+def test_only_a_question_beside_the_text_gets_advice_about_chats(tmp_path, other, advice):
+    inventory = check_files(write(tmp_path, {"a.jsonl": json.dumps({other: "1", "body": "A"})}), text_field="body")
+    assert (len(inventory.lines), len(inventory.warnings)) == (1, advice)
 
 
 def test_line_above_the_limit_is_named_as_such(tmp_path, monkeypatch):
@@ -340,7 +373,7 @@ def test_line_above_the_limit_is_named_as_such(tmp_path, monkeypatch):
 def test_sources_are_limited_and_keep_few_files_open(tmp_path):
     write(
         tmp_path,
-        {f"{n}.jsonl.gz": gzip.compress(os.urandom(2**10).hex().encode().join([b"", b"\n"])) for n in range(99)},
+        {f"{n}.jsonl.gz": gzip.compress(os.urandom(2**10).hex().encode().join([b"", b"\n"])) for n in range(300)},
     )
     code = (
         "import os, sys; from monarch_titan.data.reading.text_files import *;"
@@ -348,6 +381,6 @@ def test_sources_are_limited_and_keep_few_files_open(tmp_path):
         "readers = [Corpus(path).documents() for path in sys.argv[1:]]; [next(each) for each in readers];"
         "print(len(os.listdir('/proc/self/fd')) - before)"
     )
-    assert subprocess.check_output([sys.executable, "-c", code, *tmp_path.iterdir()]) == b"64\n"
+    assert subprocess.check_output([sys.executable, "-c", code, *tmp_path.iterdir()]) == b"256\n"
     with pytest.raises(ConfigError, match=r"sources must have at most 2000 entries, got 2001\."):
         check_files(None, sources=[Source(path="a")] * 2001)

@@ -7,6 +7,7 @@ from itertools import islice
 
 import pytest
 
+from monarch_titan.cli.main import main
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
@@ -82,9 +83,10 @@ def test_weights_may_change_and_sources_may_be_appended_at_a_checkpoint(tmp_path
         first.texts.load_state_dict(second.texts.state_dict())
 
 
-def test_shard_whose_only_document_is_empty_gets_data_in_later_epochs(tmp_path):
+@pytest.mark.parametrize("shuffle", [False, True])
+def test_shard_whose_only_document_is_empty_gets_data_in_later_epochs(tmp_path, shuffle):
     path = str(write_jsonl(tmp_path / "a.jsonl", ["abc", ""]))
-    assert read(loader(path, dp_rank=1, dp_world_size=2), 5) == ["abc"] * 5
+    assert read(loader(path, dp_rank=1, dp_world_size=2, shuffle=shuffle), 5) == ["abc"] * 5
 
 
 @pytest.fixture
@@ -111,18 +113,30 @@ def test_sources_select_local_text_and_can_be_changed_in_a_written_config(file):
         ("data.sources.1.weight=nan", "sources.1.weight must be finite and at least 0, got NaN."),
         ("data.sources.0.weight=0 data.sources.1.weight=0", "sources must have a weight greater than 0"),
         ("data.sources.1.path=/not/there", "sources.1.path must name a file or a folder that exists"),
-        ("data.sources.1.path={}", "sources.1.path must share no file with dataloader.sources.0.path"),
         ("data.sources.1.encoding=hex", "sources.1.encoding must be an encoding that Python knows"),
-        ("data.sources.1.weights=1", "did you mean dataloader.sources.1.weight?"),
+        ("data.sources.1.weights=1", "did you mean data.sources.1.weight?"),
         ("dataloader.dataset_path=docs", 'dataset_path must be unset or "null" if there are sources'),
     ],
 )
 def test_wrong_source_is_refused(file, options, message):
     with pytest.raises(ConfigError) as refused:
-        config = load(file, *options.format(file.parent).split())
+        config = load(file, *options.split())
         installed.cpu().adapt_to_device(config)
         check(config)
     assert message in str(refused.value)
+
+
+@pytest.mark.parametrize("name", ["data.sources", "dataloader.sources"])
+@pytest.mark.parametrize("command", [["validate"], ["train", "--dry-run"]])
+def test_message_spells_the_sources_as_the_user_did(capsys, name, command):
+    assert main([*command, "llama3_debug", f"{name}=[{{path:/not/there}}]"]) == 2
+    assert f" {name}.0.path must name a file" in capsys.readouterr().err
+
+
+def test_wrong_validation_path_is_one_error(capsys):
+    options = "validator.enable=true validator.steps=-1 validator.dataloader.dataset_path=/not/there"
+    assert main(["validate", "llama3_debug", "monarch.procs_per_host=2", *options.split()]) == 2
+    assert capsys.readouterr().err.count(" must ") == 1
 
 
 def write_released_corpus(folder):

@@ -1,6 +1,5 @@
 """Readers get about equal pieces of any files, and each token is read once per epoch, also after resharding."""
 
-import contextlib
 import gzip
 import itertools
 import json
@@ -11,17 +10,19 @@ import numpy
 import pyarrow as pa
 import pytest
 
+from monarch_titan.data.documents import EARLIER_RULES, SourceRules
 from monarch_titan.data.formats import text_formats
 from monarch_titan.data.reading import division
-from monarch_titan.data.reading.dealers import PieceDealer
+from monarch_titan.data.reading.lanes import dealer_of
 from monarch_titan.data.reading.packing import PackedSource
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.selection.manifest import read_manifest, write_manifest
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.data import resharded
-from tests.support.data_files import check_files, jsonl, write_megatron
+from tests.support.data_files import Start, check_files, jsonl, numbered, write_megatron
 from tests.support.text_files import write_parquet
+from tests.support.text_loaders import TOKENIZER, lists, loader
 
 BOS, EOS, FIRST_WORD, EPOCH = 1, 2, 10, 10**8
 
@@ -74,7 +75,8 @@ def write(folder, kind, name, documents):
 class Run:
     """A source, and the readers of one start after another."""
 
-    def __init__(self, folder, kind, *, infinite):
+    def __init__(self, folder, kind, *, infinite, rules=EARLIER_RULES):
+        self._rules = rules
         self.folder, self._kind, self._infinite = folder / "data", kind, infinite
         self.folder.mkdir()
         self.documents, self.readers, self._manifest = [], [], []
@@ -87,12 +89,12 @@ class Run:
 
     def start(self, count, seq_len, *, reshards=True):
         states = [json.loads(json.dumps(each.state_dict())) for each in self.readers]
-        manifest = check_files(self.folder, before=self._manifest).manifest
+        manifest = check_files(self.folder, before=self._manifest, rules=self._rules).manifest
         manifest = resharded(manifest, states, seq_len) if reshards and states else manifest
         self._manifest = (listed,) = read_manifest(str(write_manifest(self.folder.parent, manifest)))
         self.readers = []
         for shard in range(count):
-            dealer = PieceDealer(Corpus(str(self.folder), listed=listed, eos_id=EOS), seq_len, listed.division)
+            dealer = dealer_of(Corpus(str(self.folder), listed=listed, eos_id=EOS), seq_len, listed.division)
             options = {"seq_len": seq_len, "shard": shard, "num_shards": count, "infinite": self._infinite}
             self.readers.append(reader := LocalTextDataset(dealer, Words(), **options))
             reader.pad_last_pieces()
@@ -124,6 +126,13 @@ def ids_name_their_epoch(monkeypatch):
     monkeypatch.setattr(PackedSource, "_ids", with_epoch)
 
 
+RULES = {
+    "in order": EARLIER_RULES,
+    "shuffled": SourceRules("shuffled", 1, 2**26),
+    "small buffer": SourceRules("shuffled", 2, 2**17),
+}
+
+
 def uneven(dice):
     return [dice.choice([1, 30, 300, 3000, 9000, 40000][: dice.choice([3, 4, 6])]) for _ in range(dice.randint(1, 25))]
 
@@ -147,12 +156,12 @@ def drift(run, dice, *, grows):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.parametrize("seed", range(23))
 @pytest.mark.usefixtures("small_pieces")
 @pytest.mark.last_case_in_ci
 def test_one_pass_has_each_token_once(tmp_path, seed):
     dice = random.Random(seed)
-    run = Run(tmp_path, FORMATS[seed % len(FORMATS)], infinite=False)
+    run = Run(tmp_path, FORMATS[seed % len(FORMATS)], infinite=False, rules=[*RULES.values()][seed % 3])
     for _ in range(dice.randint(1, 3)):
         run.add(uneven(dice))
     read, seq_len = drift(run, dice, grows=True)
@@ -167,7 +176,7 @@ def test_one_pass_has_each_token_once(tmp_path, seed):
 @pytest.mark.last_case_in_ci
 def test_each_epoch_has_each_token_once(tmp_path, seed):
     dice = random.Random(seed)
-    run = Run(tmp_path, FORMATS[seed % len(FORMATS)], infinite=True)
+    run = Run(tmp_path, FORMATS[seed % len(FORMATS)], infinite=True, rules=[*RULES.values()][seed % 3])
     for _ in range(dice.randint(1, 2)):
         run.add([3000, *uneven(dice)])
     read, seq_len = drift(run, dice, grows=False)
@@ -187,7 +196,7 @@ def test_each_epoch_has_each_token_once(tmp_path, seed):
 @pytest.mark.last_case_in_ci
 def test_readers_get_about_equal_shares_of_uneven_books(tmp_path, kind):
     dice = random.Random(0)
-    run = Run(tmp_path, kind, infinite=False)
+    run = Run(tmp_path, kind, infinite=False, rules=RULES["shuffled"])
     run.add([int(min(250_000, max(5000, dice.lognormvariate(10.3, 0.9)))) for _ in range(50)])
     run.start(8, 1024)
     samples = [sum(1 for _ in reader) for reader in run.readers]
@@ -212,8 +221,9 @@ def test_compressed_file_has_few_readers(tmp_path, files, readers, most):
     assert len(sharing) == files and max(sharing.values()) <= most
 
 
-def test_edited_text_moves_no_piece(tmp_path):
-    run = Run(tmp_path, "txt", infinite=False)
+@pytest.mark.parametrize("rules", ["in order", "shuffled"])
+def test_edited_text_moves_no_piece(tmp_path, rules):
+    run = Run(tmp_path, "txt", infinite=False, rules=RULES[rules])
     run.add([100] * 40)
     run.start(4, 50)
     read = [pair for reader in run.readers for pair in pairs_in(itertools.islice(reader, 3))]
@@ -231,25 +241,92 @@ def test_limit_of_documents_ends_no_sample_within_one(tmp_path):
     assert [len(pairs_in([each])) for each in run.readers[0]] == [10_000, 10_000, 5001, 101, 101]
 
 
-@pytest.mark.parametrize(("broken", "fails"), [(300, False), (1500, True)])
-def test_reader_of_a_broken_stretch_fails_only_if_that_is_a_tenth_of_the_source(tmp_path, broken, fails):
-    (tmp_path / "a.jsonl").write_bytes(jsonl(["10"] * 5000 + [None] * broken + ["10"] * (5000 - broken)))
-    reader = LocalTextDataset(Corpus(str(tmp_path)), Words(), seq_len=2, shard=8, num_shards=16)
-    with pytest.raises(ConfigError, match="at most a tenth are broken") if fails else contextlib.nullcontext():
-        assert len(list(reader)) == 625 - broken
-
-
 def test_damaged_files_of_all_readers_count_together(tmp_path):
     (tmp_path / "data").mkdir()
-    for number in range(16):
-        content = gzip.compress(jsonl([f"{10 + number}"] * 9))
-        (tmp_path / f"data/{number:02}.jsonl.gz").write_bytes(content[:-4] + b"1234" if number % 4 == 0 else content)
+    for number in range(120):
+        content = gzip.compress(jsonl([f"{100 + number}"] * 9), 0)
+        (tmp_path / f"data/{number:03}.jsonl.gz").write_bytes(content[:-4] + b"1234" if number % 30 == 0 else content)
 
     def read(shard):
-        reader = LocalTextDataset(Corpus(str(tmp_path / "data")), Words(), seq_len=2, shard=shard, num_shards=4)
+        corpus = Corpus(str(tmp_path / "data"), rules=SourceRules("files"))
+        corpus.require_clear_path()  # as if the files were too large for the check of a start
+        reader = LocalTextDataset(corpus, Words(), seq_len=2, shard=shard, num_shards=4)
         reader.share_damage(tmp_path / "damaged")
         return list(reader)
 
-    assert all(read(shard) for shard in (0, 1, 2, 0))
-    with pytest.raises(ConfigError, match="got 4 damaged files"):
+    assert all(read(shard) for shard in (0, 1, 0))
+    with pytest.raises(ConfigError, match="98% of its bytes in whole files, got 3 of 120"):
         read(3)
+
+
+# Shuffling
+
+KINDS = 4
+
+
+def sorted_run(folder, kind, files, *, documents=2400, seed=0):
+    """Return a run on 6 MB of text, whose kinds are the quarters of its words."""
+    run = Run(folder, kind, infinite=True, rules=SourceRules("shuffled", seed, 2**26))
+    for _ in range(files):
+        run.add([300] * (documents // files) if kind in (*ROWS, "megatron", "npy") else [300 * documents // files])
+    return run
+
+
+def mix_of(run, samples):
+    words = [word for word, _ in pairs_in(samples) if word >= FIRST_WORD]
+    counts = Counter(KINDS * word // run.documents[-1].stop for word in words)
+    return [counts[each] / len(words) for each in range(KINDS)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("files", [1, 40])
+@pytest.mark.parametrize("kind", FORMATS)
+def test_any_twenty_steps_have_the_mix_of_a_sorted_source(tmp_path, kind, files):
+    run = sorted_run(tmp_path, kind, files)
+    run.start(2, 1024)
+    for reader in map(iter, run.readers):
+        for _ in range(3):
+            assert mix_of(run, itertools.islice(reader, 20)) == pytest.approx([1 / KINDS] * KINDS, abs=0.16)
+
+
+def test_seed_decides_the_order_and_shuffle_false_keeps_that_of_the_files_in_every_epoch(tmp_path):
+    texts = numbered("a", range(99))
+    (data := tmp_path / "data").mkdir()
+    (data / "a.jsonl").write_bytes(jsonl(texts))
+    reads = [Start(tmp_path / "run", data, seed=seed, infinite=True).read(198) for seed in (0, 0, 1, None)]
+    assert reads[0] == reads[1] != reads[2] and reads[3] == texts * 2
+    assert texts != reads[0][:99] != reads[0][99:] and sorted(reads[0][:99]) == sorted(reads[0][99:]) == texts
+
+
+def test_source_keeps_the_order_with_which_it_began_also_under_torchrun(tmp_path):
+    (data := tmp_path / "data").mkdir()
+    (data / "a.jsonl").write_bytes(jsonl(numbered("a", range(99))))
+    for begun, later in itertools.permutations((0, None)):
+        whole = Start(tmp_path / "run", data, seed=begun).read()
+        first = Start(tmp_path / "run", data, seed=begun)
+        assert first.read(9) + Start(tmp_path / "run", data, seed=later, before=first).read() == whole
+        first, second = (
+            loader(str(data), seq_len=6, shuffle=each is not None, infinite=False) for each in (begun, later)
+        )
+        read = list(itertools.islice(first, 9))
+        second.load_state_dict(first.state_dict())
+        assert [TOKENIZER.decode(labels[0].tolist()) for _, labels in (*read, *second)] == whole
+
+
+@pytest.mark.parametrize("kind", FORMATS)
+@pytest.mark.parametrize("rules", ["shuffled", "small buffer"])
+@pytest.mark.usefixtures("small_pieces")
+@pytest.mark.slow
+def test_shuffled_reader_resumes_with_the_same_samples(tmp_path, kind, rules):
+    dice = random.Random(0)
+    run = Run(tmp_path, kind, infinite=True, rules=RULES[rules])
+    for _ in range(3):
+        run.add([dice.choice([1, 30, 300, 9000]) for _ in range(8)])
+    run.start(2, 500)
+    whole = lists(itertools.islice(run.readers[1], 90))
+    run.readers = []
+    resumed = []
+    for _ in range(10):
+        run.start(2, 500, reshards=not resumed)
+        resumed += lists(itertools.islice(run.readers[1], 9))
+    assert resumed == whole

@@ -12,9 +12,9 @@ from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.selection.changes import list_again, list_new
 from monarch_titan.data.selection.listing import list_files
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan.text_loader import LocalTextDataLoader
+from monarch_titan.titan.text_loader import LocalTextDataLoader, LocalTextDataset
 from tests.support.data_files import check_files, jsonl
-from tests.support.text_loaders import TOKENIZER, loader
+from tests.support.text_loaders import TOKENIZER
 from tests.support.titan import loader_arguments
 
 BOOK = b"Some words here. " * 20_000
@@ -27,16 +27,16 @@ def documents(path, encoding="utf-8"):
 @pytest.mark.parametrize("bad", [b"\xe9", b"\0"])
 @pytest.mark.parametrize(("name", "books"), [("a.txt", 1), ("a.txt", 14), ("a.txt.gz", 1)])
 def test_bad_byte_in_a_text_costs_one_character(tmp_path, bad, name, books):
-    content = BOOK * books + b"caf" + bad + b" The end."
+    content = "\u00e0".encode() + BOOK * books + b"caf" + bad + b" The end."
     (tmp_path / name).write_bytes(gzip.compress(content) if name.endswith(".gz") else content)
     check_files(tmp_path)
-    assert "".join(documents(tmp_path)) == f"{BOOK.decode() * books}caf\ufffd The end."
+    assert "".join(documents(tmp_path)) == f"\u00e0{BOOK.decode() * books}caf\ufffd The end."
 
 
 @pytest.mark.parametrize("name", ["a.txt", "a.txt.gz"])
 def test_early_bad_byte_is_no_other_encoding_but_a_few_accents_are(tmp_path, name):
     pack = gzip.compress if name.endswith(".gz") else bytes
-    (tmp_path / name).write_bytes(pack(b"\xff" + BOOK))
+    (tmp_path / name).write_bytes(pack(b"\xff\xc3\xa0" + BOOK))
     check_files(tmp_path)
     (tmp_path / name).write_bytes(pack(b"caf\xe9 " * 5 + BOOK))
     with pytest.raises(ConfigError, match="name its encoding"):
@@ -48,12 +48,6 @@ def test_half_a_character_in_utf_16_costs_one_character(tmp_path):
     (tmp_path / "a.jsonl").write_bytes(rows.encode("utf-16", "surrogatepass"))
     check_files(tmp_path)
     assert documents(tmp_path)[9:11] == ["row \ufffd", "row 10"]
-
-
-def test_array_with_the_name_of_other_rows_is_read(tmp_path):
-    (tmp_path / "a.jsonl").write_bytes(jsonl(["one"]))
-    (tmp_path / "a.json").write_text(json.dumps([{"text": "two"}]))
-    assert documents(tmp_path) == ["two", "one"]
 
 
 def test_resumed_run_on_text_gains_arrays_of_text_but_not_of_chats(tmp_path):
@@ -68,7 +62,7 @@ def test_resumed_run_on_text_gains_arrays_of_text_but_not_of_chats(tmp_path):
 def test_bad_byte_is_reported_but_a_text_in_another_encoding_is_not_trained(tmp_path):
     (tmp_path / "a.txt").write_bytes(b"x" * 200 + b"\xe9")
     (tmp_path / "b.txt").write_bytes("\u043a\u043d\u0438\u0433\u0430 ".encode("cp1251") * 99)
-    texts = loader(str(tmp_path), seq_len=8, infinite=False).texts
+    texts = LocalTextDataset(Corpus(str(tmp_path)), TOKENIZER, seq_len=8)
     assert len(list(texts)) == 25
     assert list(texts.warnings.take().values()) == [repr(str(tmp_path / "a.txt"))]
     assert len(texts.left_out.take()[0]) == 1

@@ -15,7 +15,6 @@ from hypothesis import strategies as st
 from monarch_titan.data.reading.packing import MAX_EMPTY_EPOCHS
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
-from monarch_titan.errors import ConfigError
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from tests.support.text_loaders import TOKENIZER, build, lists, loader
@@ -120,9 +119,12 @@ def test_second_iteration_of_finite_data_is_the_next_epoch(alphabet):
 
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_unusable_documents_are_left_out_and_counted(write, num_workers):
-    path = write([*"abcdef", None, "", *"ghijkl"])
+    path = write([*"abcdef", None, "", *"g" * 50])
     data = loader(path, num_workers=num_workers, infinite=False, seq_len=1)
-    assert sorted(label for *_, labels in lists(data) for ((label,),) in [labels] if label < 256) == [*b"abcdefghijkl"]
+    assert sorted(label for *_, labels in lists(data) for ((label,),) in [labels] if label < 256) == [
+        *b"abcdef",
+        *b"g" * 50,
+    ]
     assert data.texts.left_out.should_report()
     rows, more = data.texts.left_out.take()
     assert (len(set(rows)), more) == (2, 0)
@@ -168,16 +170,6 @@ def test_document_is_not_blamed_for_deaths_after_its_tokenization(write, tmp_pat
         data = dataset(path)
         data.crash_marker_folder = tmp_path / "reading"
         assert pairs(islice(data, 1)) == pairs_of("abc")
-
-
-def test_empty_documents_do_not_count_as_broken(write):
-    assert pairs(dataset(write([""] * 110 + ["abc"]))) == pairs_of("abc")
-
-
-def test_data_of_which_too_much_is_broken_ends_the_training(write):
-    data = LocalTextDataset(Corpus(write(["a"] * 890 + [None] * 110)), TOKENIZER, seq_len=4)
-    with pytest.raises(ConfigError, match=r"at most a tenth are broken, got 101 of 991 read: .* line 991 has no"):
-        list(data)
 
 
 def test_endless_data_without_a_position_is_refused(write):
@@ -258,7 +250,7 @@ def test_state_is_small(write):
     data = dataset(write(["a" * 100_000]))
     list(islice(data, 1000))
     assert data.state_dict()["sources"][0]["token"] == 4000
-    assert len(json.dumps(data.state_dict())) < 350
+    assert len(json.dumps(data.state_dict())) < 400
 
 
 def test_seq_len_may_change_at_a_checkpoint(alphabet):

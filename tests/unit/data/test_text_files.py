@@ -13,7 +13,16 @@ from hypothesis import strategies as st
 
 from monarch_titan.data.reading.dealers import PieceDealer
 from monarch_titan.data.reading.text_files import Corpus
-from tests.support.text_files import check_dataset_path, defects, find_files, read, texts, write_jsonl, write_parquet
+from tests.support.text_files import (
+    check_dataset_path,
+    chunks_of,
+    defects,
+    find_files,
+    read,
+    texts,
+    write_jsonl,
+    write_parquet,
+)
 
 
 @pytest.fixture
@@ -133,7 +142,7 @@ def test_only_row_groups_of_the_shard_are_read(tmp_path, monkeypatch):
     reader = PieceDealer(Corpus(str(file)), seq_len=1)
     reader.begin(1, 3)
     groups.clear()
-    assert [chunk.content for _, chunk in reader.chunks()] == ["c", "d"]
+    assert [chunk.content for _, chunk in chunks_of(reader)] == ["c", "d"]
     assert {2, 3} <= set(groups) <= {1, 2, 3, 4}
 
 
