@@ -149,9 +149,9 @@ class SourceRules(NamedTuple):
     card."""
     seed: int = 0
     buffer: int = 0
-    """The bytes of a shuffled source that a reader may hold."""
+    """The bytes of a stream that are shuffled together."""
     block: int = 0
-    """The bytes that must be held at once to shuffle its largest file."""
+    """The bytes that are read at once from its largest table, array or plain file."""
 
 
 EARLIER_RULES = SourceRules()

@@ -68,6 +68,11 @@ class FileRange(NamedTuple):
         return self.format == "text" and self.size <= WHOLE_TEXT and not self.compressed
 
 
+def is_stream(file: FileRange) -> bool:
+    """Return whether a file's name tells that it must be read from its start."""
+    return file.compressed or file.format == "arrow"
+
+
 def weight_of(file: FileRange, size: int) -> int:
     """Return about the bytes of text in a file, so that the formats of one source get fair shares."""
     return size * (3 if file.compressed else 2 if file.format == "parquet" else 1)

@@ -7,6 +7,7 @@ import math
 import os
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 from monarch_titan.data.decompression import UTF_8
 from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions, SourceRules
@@ -20,8 +21,8 @@ MAX_SOURCES = 2000
 """Each process that reads keeps a few MB for each source of text."""
 
 BUFFER = 2**26
-ALL_BUFFERS = 2**29
-"""The bytes that a reader may hold to shuffle one source, and all of them."""
+ALL_BUFFERS = 2**28
+"""The ``SourceRules.buffer`` of one source, and of all together."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -56,10 +57,10 @@ def configured(path: str | None, sources: Sequence[Source], options: ReadOptions
     for number, source in enumerate(sources):
         require(0 <= source.weight < math.inf, f"{name}.{number}.weight", "be finite and at least 0", source.weight)
         given = {"encoding": source.encoding, "dtype": source.dtype, "field": source.text_field}
-        own = {key: value for key, value in given.items() if value}
+        own: dict[str, Any] = {key: value for key, value in given.items() if value}
         _check_encoding(f"{name}.{number}.encoding", own.get("encoding", UTF_8))
-        own = replace(options, option=f"{name}.{number}.path", **own)
-        result.append(ConfiguredSource(path=source.path, weight=source.weight, options=own))
+        of_source = replace(options, option=f"{name}.{number}.path", **own)
+        result.append(ConfiguredSource(path=source.path, weight=source.weight, options=of_source))
     weights = [source.weight for source in sources]
     require(any(weights), name, "have a weight greater than 0", weights)
     return result

@@ -22,7 +22,7 @@ import random
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from monarch_titan.data.file_ranges import FileRange, weight_of
+from monarch_titan.data.file_ranges import FileRange, is_stream, weight_of
 from monarch_titan.data.positions import NOT_BEGUN, FileSpan, ReaderCursor, SourceDivision, SpanCut
 from monarch_titan.data.reading.text_files import Corpus, shuffled
 
@@ -47,10 +47,6 @@ class DealtShare(NamedTuple):
     start: int
     """The weight of the whole span before this share."""
     span: FileSpan
-
-
-def is_stream(file: FileRange) -> bool:
-    return file.compressed or file.format == "arrow"
 
 
 def _is_read_in_bulk(file: FileRange) -> bool:

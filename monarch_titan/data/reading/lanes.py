@@ -14,16 +14,17 @@ Positions in checkpoints depend on every rule and number here.
 
 from __future__ import annotations
 
+import bisect
 import heapq
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from monarch_titan.data.documents import CHUNK
-from monarch_titan.data.file_ranges import ROW_FORMATS
+from monarch_titan.data.file_ranges import ROW_FORMATS, is_stream
 from monarch_titan.data.positions import FileSpan, Lane, ReaderCursor, SourceDivision
 from monarch_titan.data.reading.dealers import PieceDealer
-from monarch_titan.data.reading.division import DealtShare, EpochShares, is_stream, shares_after
+from monarch_titan.data.reading.division import DealtShare, EpochShares, shares_after
 from monarch_titan.data.reading.shuffled_rows import SharedFiles, ShuffledSpanReader
 from monarch_titan.data.reading.span_reader import DocumentChunk, evenly_spread, hashed
 from monarch_titan.data.reading.text_files import Corpus, shuffled
@@ -35,6 +36,9 @@ ALL_LANES = 1024
 
 ALL_PIECES = 4096
 """With more lanes than this, each has one piece. That keeps the list of the unread spans short."""
+
+BUFFERS = 2
+"""The memory of all lanes of a reader, in units of ``SourceRules.buffer``."""
 
 SHOWN_ROWS = 3
 
@@ -52,15 +56,32 @@ class LaneShares(EpochShares):
 
     def _count_pieces(self, line: list[FileSpan], total: int) -> int:
         numbers = {span.file for span in line}
-        lanes = min(MOST_LANES, max(FEWEST_LANES, ALL_LANES // self._readers))
-        if sum(self._weights[each] for each in numbers) > self._rules.buffer:
-            streams = (self._weights[each] for each in numbers if is_stream(self._files[each]))
-            lanes = min(lanes, self._rules.buffer // max(1, self._rules.block, *streams))
+        most = min(MOST_LANES, max(FEWEST_LANES, ALL_LANES // self._readers))
+        lanes = self._affordable_lanes(numbers, most)
         # A long text or array is dealt in whole chunks, so smaller lanes would give the readers unequal shares.
         has_chunks = self._readers > 1 and any(self._files[each].format not in ROW_FORMATS for each in numbers)
         lanes = max(1, min(lanes, total // self._readers // max(1, self._part, CHUNK * has_chunks)))
         self.lanes.append(lanes)
         return lanes * max(1, min(super()._count_pieces(line, total // lanes), ALL_PIECES // self._readers // lanes))
+
+    def _affordable_lanes(self, files: set[int], most: int) -> int:
+        """Return the number of lanes whose blocks fit into memory. A restart has to read those, too."""
+        weights = [self._weights[each] for each in sorted(files)]
+        streams = [is_stream(self._files[each]) for each in sorted(files)]
+        room = BUFFERS * self._rules.buffer
+        if (total := sum(weights)) <= room:
+            return most
+        if any(streams):  # more lanes than streams would each have to pass the rows of the others
+            most = min(most, total // self._readers // min(itertools.compress(weights, streams)))
+
+        def held(lanes: int) -> float:
+            blocks = (
+                each if stream else min(each, self._rules.block) for each, stream in zip(weights, streams, strict=True)
+            )
+            # The lanes within one file share its blocks.
+            return sum(min(each, block * lanes * each / total) for each, block in zip(weights, blocks, strict=True))
+
+        return bisect.bisect_right(range(1, most + 1), room, key=held)
 
     def of_lane(self, reader: int, line: int, lane: int) -> Iterator[DealtShare]:
         """Yield the shares of a lane in its order."""

@@ -30,6 +30,9 @@ READ_TO_END = 2**27
 """The stored bytes of a source's streams and plain texts that are read to their end, beginning with the smallest file,
 because one that is cut off is smaller than its neighbors."""
 
+CHECKED_PIECES = 64
+"""Those of flat token arrays, each of which has many documents."""
+
 OPENING = 2**14
 """The bytes that each file counts as at least."""
 
@@ -48,7 +51,7 @@ def require_usable(corpus: Corpus, tokenizer: Callable[[], Any], seq_len: int, *
     options = corpus.options
     skipped: list[UnusableDocument] = []
     rows = padded = tokens = 0
-    for document in some_rows(corpus, CHECKED_ROWS):
+    for document in some_rows(corpus, CHECKED_PIECES if corpus.first_ids() else CHECKED_ROWS):
         if isinstance(document, UnusableDocument) and document.is_damage:  # the sample has only the start of a stream
             continue
         defects, size = _defects(document, corpus, tokenizer, seq_len)
@@ -72,7 +75,7 @@ def require_usable(corpus: Corpus, tokenizer: Callable[[], Any], seq_len: int, *
 
 def _remedy(example: UnusableDocument, seq_len: int) -> str:
     if example.is_too_long:
-        return f"raise training.seq_len to train such rows, or set it to {seq_len} to skip them"
+        return f"set training.seq_len to {seq_len} to skip such rows, or higher if the model allows it"
     template = f"name another template in {CHAT_TEMPLATE}, or " if "chat template" in example.why else ""
     return f"{template}repair or remove such rows"
 

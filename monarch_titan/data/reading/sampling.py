@@ -6,6 +6,7 @@ The sample is the same in every call. Its cost does not grow with the source.
 from __future__ import annotations
 
 import bisect
+import heapq
 import itertools
 import random
 import sys
@@ -65,20 +66,24 @@ def sample(corpus: Corpus) -> Iterator[tuple[Document, float]]:
             yield document, weight * count / len(drawn)
 
 
-def some_rows(corpus: Corpus, count: int) -> Iterator[Document]:
-    """Yield about ``count`` documents from all over a source, or all of a smaller one, in a random order."""
-    parts = list(_parts(corpus))
-    total = sum(weight * size for weight, size, _ in parts)
+def some_rows(corpus: Corpus, count: int) -> list[Document]:
+    """Return about ``count`` documents from all over a source, or all of a smaller one, in a random order."""
+    total = sum(file.size for file in corpus.files)
     chance = random.Random(0)
-    places = []
-    for weight, size, lazy_blocks in parts:
-        blocks = list(lazy_blocks)
-        ends = list(itertools.accumulate((block.documents for block in blocks), initial=0))
-        for number in chance.sample(range(ends[-1]), min(ends[-1], round(count * weight * size / total))):
-            index = bisect.bisect_right(ends, number) - 1
-            places.append((blocks[index], number - ends[index]))
-    chance.shuffle(places)
-    return (block.read(row) for block, row in places)
+    documents = []
+    for weight, size, blocks in _parts(corpus):
+        wanted = round(count * weight * size / total)
+        kept: dict[float, Document] = {}  # the rows with the lowest lots so far, so that only one block is in memory
+        room = READ_BYTES * weight * size / total
+        for block in blocks:
+            lots = {chance.random(): row for row in range(block.documents)}
+            lowest = heapq.nsmallest(wanted, [*kept, *lots])
+            kept = {lot: kept[lot] if lot in kept else block.read(lots[lot]) for lot in lowest}
+            if (room := room - block.memory) < 0:
+                break
+        documents += kept.values()
+    chance.shuffle(documents)
+    return documents
 
 
 def sequences_in(documents: Iterable[MeasuredDocument], length: int) -> float:

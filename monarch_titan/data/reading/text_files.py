@@ -33,7 +33,7 @@ from monarch_titan.data.documents import (
     SourceRules,
     blocks_of,
 )
-from monarch_titan.data.file_ranges import ROW_FORMATS, FileRange, fingerprint, weight_of
+from monarch_titan.data.file_ranges import ROW_FORMATS, FileRange, fingerprint, is_stream, weight_of
 from monarch_titan.data.formats import table_formats, text_formats
 from monarch_titan.data.formats.long_text import LongText
 from monarch_titan.data.formats.rows import is_chat, open_rows
@@ -120,7 +120,8 @@ class Corpus:
         if rules.order != "shuffled":
             return rules
         blocks = [text_formats.JSON_BLOCK]
-        for file in {each.format: each for each in sorted(self.files, key=lambda each: each.size)}.values():
+        plain = (each for each in self.files if not is_stream(each))
+        for file in {each.format: each for each in sorted(plain, key=lambda each: each.size)}.values():
             opened = self.open(file)
             if opened.blocks is None:
                 blocks.append(weight_of(file, file.size))

@@ -56,7 +56,11 @@ def refusal(path: str | None, listing: FileListing, options: ReadOptions) -> Con
     assert path is not None
     if wanted is None:
         return options.error(rule, f"{path!r} with {problem}")
-    return options.error(rule, f"{path!r} with {problem}: {_remedy(path, listing, wanted, options)}")
+    remedies = [_remedy(path, listing, wanted, options)]
+    if problem.endswith(f"({IgnoreReason.UNKNOWN})"):
+        is_loader = len(wanted) <= FEW_SCRIPTS and all(each.endswith(".py") for each in wanted)
+        remedies = ["convert or unpack such files", *([] if is_loader else remedies)]
+    return options.error(rule, f"{path!r} with {problem}: {', or '.join(remedies)}")
 
 
 def _without_data(path: str | None, listing: FileListing, options: ReadOptions) -> ConfigError:

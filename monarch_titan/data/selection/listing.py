@@ -122,7 +122,7 @@ def list_files(path: str | None, options: ReadOptions, *, tokens: bool | None = 
         IgnoreReason.STEM, {file for file in converted if is_json_array(file) and not file.compressed}.__contains__
     )
     _ignore_duplicates(listing)
-    listing.splits = find_splits(listing.found, listing.files)
+    listing.splits = find_splits(listing.found, listing.files, is_earlier=not options.rules.order)
     has_card = any(reason is IgnoreReason.CARD for reason, _ in listing.ignored.values())
     listing.is_dataset = any(file.format != "text" for file in listing.files) and (has_card or bool(listing.splits))
     others = [file for file in listing.files if tokens is not False or not file.has_tokens]

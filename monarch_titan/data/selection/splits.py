@@ -15,16 +15,20 @@ SPLITS = {
     **dict.fromkeys(("test", "testing"), "test"),
 }
 
-FINAL = frozenset({"heldout", "holdout", "val", "valid", "validation"})
-"""These name a split at the end of any name. The others must be the whole name, or beside a name with ``train``."""
+TOPICS = frozenset({"dev", "evaluation", "test", "testing", "training"})
+"""Unless some file is for training, these name a split only as a whole name. ``self_evaluation`` is a topic."""
+
+FEW_FILES = 16
+"""Number of files up to which a text such as ``corpus_test.txt`` is a split, by the earlier rules."""
 
 
 class _Named(NamedTuple):
     split: str
     alone: bool
     """Whether the word is the whole name of a folder or of the file, apart from numbers."""
-    final: bool
-    """Whether it is one of ``FINAL``, and ends a name that has no spaces."""
+    last: bool
+    """Whether it ends a name that has no spaces."""
+    topic: bool
     in_folder: bool
 
 
@@ -32,29 +36,34 @@ def is_script(file: FileRange) -> bool:
     return suffixes(file.path)[0] in (".md", ".py")
 
 
-def find_splits(found: FoundFiles, files: list[FileRange]) -> dict[str, str]:
-    """Return path -> ``train``, ``validation`` or ``test``, for the files whose paths say so."""
-    mentions = {file: _mentions(found.name(file.path), script=is_script(file)) for file in files}
+def find_splits(found: FoundFiles, files: list[FileRange], *, is_earlier: bool) -> dict[str, str]:
+    """Return path -> ``train``, ``validation`` or ``test``, for the files whose paths say so.
+
+    Args:
+        is_earlier: whether the source was begun before version 0.9.0. Its run may hold out a ``corpus_test.jsonl``.
+    """
+    mentions = {file: _mentions(found.name(file.path), is_script(file), is_earlier) for file in files}
     training = [each for each in itertools.chain(*mentions.values()) if each.split == "train"]
     # The last word decides. A folder such as train/ outranks the words in file names, unless those name training, too.
     by_folder = all(each.in_folder for each in training)
     named = {
         file: max(counted, key=lambda each: each.alone and by_folder)
         for file, words in mentions.items()
-        if (counted := [each for each in reversed(words) if training or each.alone or each.final])
+        if (counted := [each for each in reversed(words) if training or not each.topic])
     }
     if not any(each.split == "train" and each.alone for each in named.values()):  # code has a folder of tests
         named = {file: each for file, each in named.items() if not is_script(file)}
     # Among books or articles, "blood test.txt" is no split.
     in_splits = any(each.split == "train" for each in named.values()) and 2 * len(named) >= len(files)
+    clear = ("validation", "test") if is_earlier and len(files) <= FEW_FILES else ("validation",)
     return {
         file.path: each.split
         for file, each in named.items()
-        if file.format != "text" or in_splits or each.alone or each.final
+        if file.format != "text" or in_splits or each.alone or (each.last and each.split in clear)
     }
 
 
-def _mentions(name: str, *, script: bool) -> list[_Named]:
+def _mentions(name: str, script: bool, is_earlier: bool) -> list[_Named]:
     """Return the words of a path that are names of splits. The file name of a script does not count."""
     parts = name[: len(name) - len("".join(suffixes(name)))].split("/")
     found = []
@@ -62,8 +71,9 @@ def _mentions(name: str, *, script: bool) -> list[_Named]:
         words = _words(part)
         for number, word in enumerate(words, 1):
             if word in SPLITS:
-                final = word in FINAL and number == len(words) and " " not in part
-                found.append(_Named(SPLITS[word], len(words) == 1, final, depth < len(parts)))
+                last = number == len(words)
+                topic = word in TOPICS and len(words) > 1 and not (is_earlier and (last or word == "test"))
+                found.append(_Named(SPLITS[word], len(words) == 1, last and " " not in part, topic, depth < len(parts)))
     return found
 
 

@@ -93,7 +93,7 @@ def test_long_chats_count_as_unusable_unless_the_user_sets_the_length(chosen):
         with without_starting(chosen([20] * 20 + [2000], *options).config) as start:
             start.check_job()
 
-    with pytest.raises(ConfigError, match=r"got 1 among 21 checked rows: .* or set it to 1500 to skip them"):
+    with pytest.raises(ConfigError, match=r"got 1 among 21 checked rows: .* set training\.seq_len to 1500 to skip"):
         check_job()
     check_job("training.seq_len=1500")
 

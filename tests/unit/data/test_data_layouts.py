@@ -185,6 +185,7 @@ REFUSED = {
         {f"{text}/README.md" if n % 2 else f"{text}.md": text for n, text in enumerate(TRAIN)} | {"a.rst": "API"}
     ),
     "larger JSON": files({"a.jsonl": ALL, "b.json": json.dumps({"data": [{"text": "x" * 999}]}, indent=1)}),
+    "mC4": files({"c4-af.tfrecord-0.json": ALL, "c4-af-validation.tfrecord-0.json": jsonl(HELD_OUT)}),
     "versions": files({"train-v2.0.jsonl": ALL, "dev-v2.0.jsonl": jsonl(HELD_OUT)}),
     "examples": files({"training_examples.jsonl": ALL, "testing_examples.jsonl": jsonl(HELD_OUT)}),
     "splits below train": files({"train_data/wiki_train.jsonl": ALL, "train_data/wiki_val.jsonl": jsonl(HELD_OUT)}),
@@ -208,7 +209,7 @@ def test_ambiguous_layout_is_refused_with_the_path_that_trains_exactly_its_docum
     monkeypatch.chdir(tmp_path)
     REFUSED[layout](tmp_path / "my data")
     with pytest.raises(
-        ConfigError, match=r"^dataloader\.dataset_path must .* got 'my data' with .*: set it to "
+        ConfigError, match=r"^dataloader\.dataset_path must .* got 'my data' with .*[:r] set it to "
     ) as error:
         check_files("my data")
     path, *words = shlex.split(str(error.value).partition("set it to ")[2].removesuffix("."))
@@ -227,6 +228,11 @@ def test_data_that_git_lfs_has_not_fetched_is_refused(tmp_path, path):
 def test_split_of_less_than_a_hundredth_is_left_out(tmp_path):
     write(tmp_path, {"c4-train.00.jsonl": ALL * 100, "c4-validation.00.jsonl": jsonl(HELD_OUT)})
     assert set(texts(tmp_path)) == set(TRAIN)
+
+
+def test_script_beside_data_in_an_unknown_format_is_no_remedy(tmp_path):
+    with pytest.raises(ConfigError, match=r"train\.csv \(unknown format\): convert or unpack such files\.$"):
+        check_files(write(tmp_path, {"train.csv": "text\n" * 99, "prepare.py": "import csv"}))
 
 
 def test_texts_with_several_endings_get_a_pattern_each(tmp_path):

@@ -13,6 +13,7 @@ import pytest
 
 from monarch_titan.checkpoints.folder.resume_choice import NEW_RUN
 from monarch_titan.config.loader import load
+from monarch_titan.data.documents import EARLIER_RULES
 from monarch_titan.data.file_ranges import FileRange, fingerprint
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.data.selection.manifest import ManifestEntry, probe
@@ -176,6 +177,11 @@ def test_copy_that_0_8_0_has_compared_stays_unread_after_its_original_is_renamed
     (tmp_path / "m.jsonl").rename(tmp_path / "n.jsonl")
     before = replace(source, copies=[(size, probe(f"{tmp_path}/m.jsonl.gz", size))])
     assert [entry.name for entry in check_files(tmp_path, before=[before]).manifest[0].entries] == ["n.jsonl"]
+
+
+def test_run_of_0_8_0_still_holds_out_its_test_file(tmp_path):
+    before = check_files(write(tmp_path, {"corpus.jsonl": jsonl(A)}), rules=EARLIER_RULES).manifest
+    assert check_files(write(tmp_path, {"corpus_test.jsonl": jsonl(B)}), before=before).manifest == before
 
 
 STRAYS = {

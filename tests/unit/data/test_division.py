@@ -13,11 +13,11 @@ import pytest
 from monarch_titan.data.documents import EARLIER_RULES, SourceRules
 from monarch_titan.data.formats import text_formats
 from monarch_titan.data.reading import division
-from monarch_titan.data.reading.lanes import dealer_of
+from monarch_titan.data.reading.lanes import LaneShares, dealer_of
 from monarch_titan.data.reading.packing import PackedSource
 from monarch_titan.data.reading.text_dataset import LocalTextDataset
 from monarch_titan.data.reading.text_files import Corpus
-from monarch_titan.data.selection.manifest import read_manifest, write_manifest
+from monarch_titan.data.selection.manifest import ListedSource, ManifestEntry, read_manifest, write_manifest
 from monarch_titan.errors import ConfigError
 from monarch_titan.resume.data import resharded
 from tests.support.data_files import Start, check_files, jsonl, numbered, write_megatron
@@ -287,6 +287,23 @@ def test_any_twenty_steps_have_the_mix_of_a_sorted_source(tmp_path, kind, files)
     for reader in map(iter, run.readers):
         for _ in range(3):
             assert mix_of(run, itertools.islice(reader, 20)) == pytest.approx([1 / KINDS] * KINDS, abs=0.16)
+
+
+@pytest.mark.parametrize(
+    ("files", "readers", "lanes"),
+    [
+        ({"jsonl.zst": [12] * 3}, 1, 32),
+        ({"jsonl": [6000], "jsonl.zst": [12]}, 1, 32),
+        ({"jsonl.zst": [8] * 1000}, 1, 5),
+        ({"jsonl.zst": [8] * 1000}, 1000, 1),
+        ({"jsonl.zst": [400] * 64}, 1, 1),
+    ],
+)
+def test_reader_has_as_many_lanes_as_fit_into_its_memory(files, readers, lanes):
+    sizes = [(ending, size) for ending, each in files.items() for size in each]
+    entries = [ManifestEntry(f"{n}.{ending}", size << 20, "jsonl", 0, 0, 0) for n, (ending, size) in enumerate(sizes)]
+    corpus = Corpus("", listed=ListedSource(path="", entries=entries, rules=SourceRules("shuffled", 0, 2**26, 2**20)))
+    assert LaneShares(corpus, division.SourceDivision(part=1), 0, readers).lanes == [lanes]
 
 
 def test_seed_decides_the_order_and_shuffle_false_keeps_that_of_the_files_in_every_epoch(tmp_path):
