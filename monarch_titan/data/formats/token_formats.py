@@ -26,7 +26,7 @@ BLOCK_DOCUMENTS = 1024
 PIECE = 2**16
 """Approximate tokens of the pieces into which a flat array is cut. Each piece goes to one shard."""
 
-SHUFFLED_PIECE = 2**13
+SHUFFLED_PIECE = 2**14
 """The same in a shuffled source, so that a small array is read at many places, too."""
 
 WHOLE_ARRAY = 2**20
@@ -102,7 +102,10 @@ class MegatronTokens(DataFile):
     def _offset(self, sequence: int) -> int:
         if sequence == self._sequences:
             return self._size
-        return int(_read(self._index, "<i8", self._offsets_at + 8 * sequence, 1)[0])
+        return self._number_at(self._offsets_at + 8 * sequence)
+
+    def _number_at(self, offset: int) -> int:
+        return int.from_bytes(self._index.read(offset, 8), "little", signed=True)
 
     def block(self, index: int, line: int | None = None) -> DocumentBlock:
         first = index * BLOCK_DOCUMENTS
@@ -130,7 +133,7 @@ class MegatronTokens(DataFile):
 
     def _start_of(self, document: int) -> int:
         """Return the byte offset of a document, which is within the file even if the index is damaged."""
-        sequence = int(_read(self._index, "<i8", self._bounds_at + 8 * document, 1)[0]) if self._grouped else document
+        sequence = self._number_at(self._bounds_at + 8 * document) if self._grouped else document
         return min(max(0, self._offset(min(max(0, sequence), self._sequences))), self._size)
 
     def _document(self, number: int) -> Document:
@@ -138,7 +141,7 @@ class MegatronTokens(DataFile):
         first = number
         last = number + 1
         if self._grouped:
-            first, last = _read(self._index, "<i8", self._bounds_at + 8 * number, 2).tolist()
+            first, last = struct.unpack("<2q", self._index.read(self._bounds_at + 8 * number, 16))
         start, end = map(self._offset, (first, last)) if 0 <= first <= last <= self._sequences else (-1, -1)
         if not 0 <= start <= end <= self._size:
             return UnusableDocument(where, "has a damaged entry in the index")
@@ -232,8 +235,8 @@ class TokenArray(DataFile):
             # Neighbors share one token, so that a cut inside a long document loses no prediction.
             start = self._first_end(ids[:size]) if number else 0
             ids = ids[start : size + self._first_end(ids[size:]) + 1]
-        ends = numpy.flatnonzero(ids == self._options.eos_id) + 1
-        starts = [0, *(ends - 1 if self._separator_precedes else ends)]
+        ends = ((ids == self._options.eos_id).nonzero()[0] + 1).tolist() if self._options.eos_id is not None else []
+        starts = [0, *(end - self._separator_precedes for end in ends)]
         documents = [ids[start:end] for start, end in zip(starts, [*ends, None], strict=True)]
         return unknown_id(ids, self._options, f"{self._path!r} after token {offset}") or documents
 

@@ -59,6 +59,8 @@ def ids_of_row(table: Any, row: int, where: str, options: ReadOptions) -> Docume
 
 def unknown_id(ids: numpy.ndarray, options: ReadOptions, where: str) -> UnusableDocument | None:
     """Return the defect of ids that the embedding could not look up."""
-    if options.vocab_size is None or not len(wrong := ids[(ids < 0) | (ids >= options.vocab_size)]):
+    unsigned = ids.view("uint64")  # a negative id becomes a huge one
+    if options.vocab_size is None or unsigned.max(initial=0) < options.vocab_size:
         return None
+    wrong = ids[unsigned >= options.vocab_size]
     return UnusableDocument(where, f"has the id {wrong[0]}, outside the vocabulary of {options.vocab_size} tokens")

@@ -116,10 +116,18 @@ class LaneDealer(PieceDealer):
     def _restore(self, state: Mapping[str, Any]) -> None:
         super()._restore(state)
         self._line: int = state.get("line", 0)
-        self._lanes = _lanes_in(state)
+        self._stored: list[Any] = list(state.get("lanes", ()))
+        """Each lane's position after its last turn."""
+        self._present: tuple[int, Lane] | None = None
+
+    def _store_turn(self) -> None:
+        if self._present is not None:
+            number, lane = self._present
+            self._stored[number] = lane.stored()
 
     def state_dict(self) -> dict[str, Any]:
-        return super().state_dict() | {"line": self._line, "lanes": [lane.stored() for lane in self._lanes]}
+        self._store_turn()
+        return super().state_dict() | {"line": self._line, "lanes": list(self._stored)}
 
     @property
     def addition(self) -> int:
@@ -130,22 +138,23 @@ class LaneDealer(PieceDealer):
         shares = LaneShares(self.corpus, self._division, epoch, self._readers)
         shared = SharedFiles()
         for line in range(self._line, len(shares.lanes)):
-            lanes = self._lanes or [Lane(cursor=ReaderCursor(epoch=epoch)) for _ in range(shares.lanes[line])]
-            self._lanes = lanes
+            self._store_turn()
+            self._stored = self._stored or [Lane().stored()] * shares.lanes[line]
+            lanes = [Lane.of(each, epoch) for each in self._stored]
             for number, lane in enumerate(lanes):
-                lane.is_read = False
                 lane.chunks = self._of_lane(lane, shares.of_lane(self._reader, line, number), shared)
             waiting = sorted((lane.progress, number) for number, lane in enumerate(lanes))
             while waiting:
                 lane = lanes[number := waiting[0][1]]
                 self.cursor = lane.cursor
+                self._present = number, lane
                 yield lane
+                self._store_turn()
                 heapq.heappop(waiting)
                 if not lane.is_read:
                     heapq.heappush(waiting, (lane.progress, number))
-            self._line = line + 1
-            self._lanes = []
-        self.cursor = ReaderCursor(epoch=epoch, ended=len(self.corpus.files))
+            self._restore({"epoch": epoch, "line": line + 1})
+        self.cursor.ended = len(self.corpus.files)
 
     def _of_lane(
         self, lane: Lane, shares: Iterator[DealtShare], shared: SharedFiles

@@ -93,10 +93,12 @@ class TokenPiece(NamedTuple):
 
 def _pack(pieces: list[TokenPiece], padding: int) -> Sample:
     """Build one sample from pieces of documents."""
-    pieces = [*pieces, TokenPiece(numpy.zeros(padding, numpy.int64), numpy.full(padding, IGNORED, numpy.int64))]
+    if padding:
+        pieces = [*pieces, TokenPiece(numpy.zeros(padding, numpy.int64), numpy.full(padding, IGNORED, numpy.int64))]
+    positions = numpy.arange(max(len(piece.inputs) for piece in pieces))
     return {
         "input": torch.from_numpy(numpy.concatenate([piece.inputs for piece in pieces])),
-        "positions": torch.from_numpy(numpy.concatenate([numpy.arange(len(piece.inputs)) for piece in pieces])),
+        "positions": torch.from_numpy(numpy.concatenate([positions[: len(piece.inputs)] for piece in pieces])),
     }, torch.from_numpy(numpy.concatenate([piece.labels for piece in pieces]))
 
 

@@ -174,7 +174,9 @@ class SpanReader:
         where = block.where(number)
         low, high = row.place or (0.0, 0.0)
         weight = self._weight * (high - low) / count
-        for each, continues in self._own_chunks(chunks, row, first, may_cut=size >= 2 * CHUNK):
+        may_cut = size >= 2 * CHUNK
+        own = self._own_chunks(chunks, row, first, may_cut=may_cut) if may_cut or count > 1 else [(0, False)]
+        for each, continues in own:
             self._move(ChunkPlace(*place[:4], each), where)
             key = hashed(f"{self._file.path} {self._file.start + index} {number} {each}")
             yield DocumentChunk(key, chunks.read(each), continues, weight, count == 1), each / count
