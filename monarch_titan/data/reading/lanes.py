@@ -87,8 +87,8 @@ class LaneShares(EpochShares):
         """Yield the shares of a lane in its order."""
         seed = f"{self._seed} {line} {reader}"
         # Lanes that are equally far take turns in their order, so any few in a row are spread over the source.
-        points = [evenly_spread(each, hashed(seed)) for each in range(self.lanes[line])]
-        stratum = sorted(points).index(points[lane])
+        points = [evenly_spread(each, 0) for each in range(self.lanes[line])]
+        stratum = (sorted(points).index(points[lane]) + hashed(seed)) % len(points)
         rounds = self._pieces[line] // self.lanes[line]
         for each in shuffled(rounds, f"{seed} {lane}"):
             row = stratum * rounds + each
