@@ -185,6 +185,7 @@ def prepare(
         if options.bucket:  # replace the URL with the local folder, because trainers write only there
             options.checkpoint_location = options.checkpoint_folder
         started = _run_started(config, saved, data, start.notes, exportable=start.is_exportable)
+        started = replace(started, steps_are_limit=start.steps_are_limit)
         if changes.news:
             started = replace(started, follows_change=True, warnings=[fully_redacted(changes.news), *started.warnings])
         # The run uses a copy of the user's recovery policy. At the end, the original gets that copy's attributes.
@@ -346,7 +347,6 @@ def _run_started(
         step_tokens=step_tokens,
         step_batches=options.step_batches,
         data_ends=not options.data.infinite,
-        steps_are_limit=not options.data.infinite and "training.steps" in config.torchtitan.origins.for_model,
         has_outer_steps=config.fault_tolerance.enable,
         planned_step_tokens=0 if (share := config.torchtitan.start.step_share) == 1 else round(step_tokens / share),
     )

@@ -138,6 +138,13 @@ class StartCheck:
             self.notes.append(f"during a repair, the replicas of {full} hosts may continue with {' or '.join(smaller)}")
 
     @property
+    def steps_are_limit(self) -> bool:
+        """Whether ``training.steps`` was chosen for ``torchtitan.model``, as a bound on one pass."""
+        options = installed.titan_options(self._original)
+        chosen = self._original.torchtitan.origins.for_model.get("training.steps")
+        return not options.data.infinite and options.steps == chosen
+
+    @property
     def _is_from_hub(self) -> bool:
         return bool(self.config.torchtitan.model) and not hub.is_local(self.config.torchtitan.model)
 

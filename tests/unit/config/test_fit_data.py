@@ -18,6 +18,7 @@ from monarch_titan.config.writer import to_toml
 from monarch_titan.data.reading import sampling
 from monarch_titan.data.reading.text_files import Corpus
 from monarch_titan.errors import ConfigError
+from monarch_titan.plugin.prepare import prepare
 from monarch_titan.plugin.start_check import StartCheck, without_starting
 from monarch_titan.resume.one_time_options import apply_once, chosen_for_model
 from monarch_titan.resume.phase_defaults import fit_to_phase
@@ -105,6 +106,12 @@ def test_new_run_makes_one_pass_unless_the_user_sets_its_length_and_a_resumed_on
         saved(options := chosen([20], *first), tmp_path)
         assert chosen([20], *later).data.infinite == options.data.infinite
         shutil.rmtree(tmp_path / "run")
+
+
+@pytest.mark.parametrize("steps", [(), ("training.steps=500", ONE_PASS)], ids=["chosen", "set"])
+def test_summary_of_one_pass_names_only_a_shortfall_from_the_users_steps(chosen, steps):
+    with prepare(chosen([20] * 9, *steps).config, []) as prepared:
+        assert prepared.first_events[0].steps_are_limit == (not steps)
 
 
 def test_schedule_of_one_pass_ends_with_the_data_but_the_run_may_go_on(chosen):

@@ -1,6 +1,7 @@
 """The report counts the tokens and the steps that are in the weights. Replicas are threads, whose passes are known."""
 
 import contextlib
+import dataclasses
 import errno
 import io
 import re
@@ -13,7 +14,9 @@ from monarch_titan.control.events import Event, RunFinished
 from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.event_log import EventLog
 from monarch_titan.monitor.report import report
+from monarch_titan.monitor.run_state import RunState
 from monarch_titan.monitor.summary import RunSummary
+from monarch_titan.monitor.trained_lines import token_lines
 from monarch_titan.runtime.shared_files import UnreadablePath
 from tests.support.threads.actions import kill, kill_for
 from tests.support.threads.run import CHECKPOINTS, SYNCHRONOUS
@@ -75,6 +78,9 @@ def test_one_pass_counts_no_padding_and_says_once_that_most_ranks_idle(run, tmp_
     text = trained(run, *TEXTS, *options, "monarch.num_replicas=3", f"monarch.missed_steps={missed_steps}")
     assert "282 tokens trained, 1,878 fewer than the planned 2,160: the data has ended All data is trained" in text
     assert text.count("most ranks have had no data for 20 steps") == 1
+    state = RunState.read(run.folder / "events.jsonl")
+    state.started = dataclasses.replace(state.started, steps_are_limit=True)
+    assert token_lines(state) == ["282 tokens trained"]
     summary = RunSummary()
     for event in run.events(Event):
         summary(event)
