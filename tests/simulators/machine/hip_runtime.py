@@ -70,7 +70,8 @@ def run(prefix: Path, built: Path, scratch: Path) -> dict[str, Any]:
     (scratch / "drm").symlink_to(prefix / "include" / "libdrm")  # Linux's header for the driver includes drm/drm.h
     flags = ("-x", "c", "-O1", "-Wall", "-Werror", "-shared", "-fPIC", "-pthread", f"-I{scratch}")
     BUILD["run"](BUILD["compiler"](), *flags, Path(__file__).with_name("kfd.c"), "-o", scratch / "kfd.so")
-    environment = os.environ | {
+    # The suite hides the host's GPUs, which would also hide the simulated one.
+    environment = {name: value for name, value in os.environ.items() if not name.endswith("_VISIBLE_DEVICES")} | {
         # The runtime needs its own C++ library, which is newer than the one that torch would load.
         "LD_PRELOAD": f"{scratch / 'kfd.so'}:{prefix / 'lib' / 'libstdc++.so.6'}",
         "KFD_TOPOLOGY": str(scratch / "topology"),
