@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
 SEQ_LEN = "training.seq_len"
+STEPS = "training.steps"
 
 NEGLIGIBLE = 0.01
 """The share of the chats, and of their answers' tokens, below which long ones are skipped."""
@@ -94,6 +95,12 @@ class DataFit:
                 return [document for corpus in corpora for document in measure(corpus, tokenizer)]
         except ConfigError:  # the checks of every command report it, with its file and line
             return []
+
+
+def has_chosen_limit(original: MonarchTrainer.Config) -> bool:
+    """Return whether the steps were chosen for ``torchtitan.model``, as a bound on one pass."""
+    options = installed.titan_options(original)
+    return not options.data.infinite and options.steps == original.torchtitan.origins.for_model.get(STEPS)
 
 
 def has_users_length(original: MonarchTrainer.Config, chosen: Collection[str]) -> bool:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from monarch_titan.checkpoints.folder.resume_choice import ResumePoint
 from monarch_titan.checkpoints.folder.step_files import CheckpointCorrupt
 from monarch_titan.config.checks import check, check_here, check_outcome
-from monarch_titan.config.fit_data import has_users_length
+from monarch_titan.config.fit_data import has_chosen_limit, has_users_length
 from monarch_titan.config.resolve import resolve, with_checkpoints
 from monarch_titan.config.vocabulary import use_trained_tokenizer
 from monarch_titan.config.writer import require_same_code, to_toml
@@ -139,10 +139,7 @@ class StartCheck:
 
     @property
     def steps_are_limit(self) -> bool:
-        """Whether ``training.steps`` was chosen for ``torchtitan.model``, as a bound on one pass."""
-        options = installed.titan_options(self._original)
-        chosen = self._original.torchtitan.origins.for_model.get("training.steps")
-        return not options.data.infinite and options.steps == chosen
+        return has_chosen_limit(self._original)
 
     @property
     def _is_from_hub(self) -> bool:

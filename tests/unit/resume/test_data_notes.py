@@ -39,7 +39,7 @@ def test_validation_files_of_several_splits_are_refused(tmp_path):
     for name in ("val.jsonl", "test.jsonl", "README.md"):
         (tmp_path / name).write_text(f'{{"text": "{name}"}}', encoding="utf-8")
     options = "validator.enable=true", f"validator.dataloader.dataset_path={tmp_path}"
-    with pytest.raises(ValueError, match="must hold one split"):
+    with pytest.raises(ValueError, match=r"test\.jsonl \(another split\): set it to .*val\.jsonl"):
         lines("null", *options)
 
 
@@ -56,10 +56,10 @@ def test_answer_without_its_prompt_gets_a_warning(tmp_path, suffix):
 
 
 @pytest.mark.parametrize(("key", "warns"), [("url", False), ("prompt", True), ("question", True)])
-def test_other_keys_beside_a_text_are_named(tmp_path, key, warns):
+def test_question_beside_a_text_is_named(tmp_path, key, warns):
     path = write_rows(tmp_path / "rows.jsonl", [{"text": "Some words.", key: "here", "title": ""}])
     data = list_data(load("llama3_debug", f"dataloader.dataset_path={path}"))
-    assert f'without "{key}";' in [*data.lines, *data.warnings][-1] and bool(data.warnings) == warns
+    assert (f'without "{key}";' in [*data.lines, *data.warnings][-1]) == bool(data.warnings) == warns
 
 
 @pytest.mark.parametrize(("rank", "stops", "warns"), [(4, TURN, True), (4, [TURN, END], False), (0, TURN, False)])

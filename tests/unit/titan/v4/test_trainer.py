@@ -96,7 +96,7 @@ def build(config, ranks=2, tokens=48):
 def test_microbatch_consists_of_the_samples_of_local_text(texts):
     dataset = LocalTextDataset(Corpus(texts), ByteTokenizer(), seq_len=16, shard=1, num_shards=2)
     inputs, labels = zip(*itertools.islice(dataset, 3), strict=True)
-    batch = next(iter(build(LocalTextDataLoader.Config(dataset_path=texts))))
+    batch = next(iter(build(LocalTextDataLoader.Config(dataset_path=texts, shuffle=False))))
     assert torch.equal(batch.labels, torch.cat(labels))
     for name in ("input", "positions"):
         assert torch.equal(getattr(batch, name), torch.cat([sample[name] for sample in inputs]))
