@@ -31,7 +31,7 @@ def test_chats_with_lora_from_one_command(tmp_path):
     (tmp_path / "chats.jsonl").write_text("".join(json.dumps(chat) + "\n" for chat in chats))
     options = ("dataloader.dataset_path=chats.jsonl", "torchtitan.lora.rank=4", "training.seq_len=96", PEER_WAITS)
     options += ("monarch.num_replicas=2", "training.steps=30", "fault_tolerance.sync_steps=10")
-    options += ("monarch.faults.schedule=['SIGKILL replica 1 at step 13']",)
+    options += ("monarch.faults.schedule=['SIGKILL replica 1 at step 13']", "dataloader.shuffle=false")
     with published_run(tmp_path, "llama_tied", *options) as run:
         assert run.finish() == 0, run.terminal()
     assert [event.replica for event in run.events(ReplicaFailed)] == [1] and run.verdict().healthy

@@ -21,7 +21,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from monarch_titan.data.documents import CHUNK
-from monarch_titan.data.file_ranges import ROW_FORMATS, is_stream
+from monarch_titan.data.file_ranges import is_stream
 from monarch_titan.data.positions import FileSpan, Lane, ReaderCursor, SourceDivision
 from monarch_titan.data.reading.dealers import PieceDealer
 from monarch_titan.data.reading.division import DealtShare, EpochShares, shares_after
@@ -36,6 +36,9 @@ ALL_LANES = 1024
 
 ALL_PIECES = 4096
 """With more lanes than this, each has one piece. That keeps the list of the unread spans short."""
+
+GRAINS = {"text": CHUNK, "tokens": 2**17, "llm.c": 2**17}
+"""The most bytes of a chunk, in the formats that have long documents."""
 
 BUFFERS = 2
 """The memory of all lanes of a reader, in units of ``SourceRules.buffer``."""
@@ -59,8 +62,8 @@ class LaneShares(EpochShares):
         most = min(MOST_LANES, max(FEWEST_LANES, ALL_LANES // self._readers))
         lanes = self._affordable_lanes(numbers, most)
         # A long text or array is dealt in whole chunks, so smaller lanes would give the readers unequal shares.
-        has_chunks = self._readers > 1 and any(self._files[each].format not in ROW_FORMATS for each in numbers)
-        lanes = max(1, min(lanes, total // self._readers // max(1, self._part, CHUNK * has_chunks)))
+        grains = (GRAINS.get(self._files[each].format, 0) for each in numbers if self._readers > 1)
+        lanes = max(1, min(lanes, total // self._readers // max(1, self._part, *grains)))
         self.lanes.append(lanes)
         return lanes * max(1, min(super()._count_pieces(line, total // lanes), ALL_PIECES // self._readers // lanes))
 

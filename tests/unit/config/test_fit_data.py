@@ -91,7 +91,7 @@ def test_template_may_cost_only_a_few_chats(model, tmp_path, rows, few, many):
 
 def test_long_chats_count_as_unusable_unless_the_user_sets_the_length(chosen):
     def check_job(*options):
-        with without_starting(chosen([20] * 20 + [2000], *options).config) as start:
+        with without_starting(chosen([20] * 20 + [2000], "loss.num_chunks=1", *options).config) as start:
             start.check_job()
 
     with pytest.raises(ConfigError, match=r"got 1 among 21 checked rows: .* set training\.seq_len to 1500 to skip"):
