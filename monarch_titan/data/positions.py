@@ -118,7 +118,7 @@ class Lane:
     chunks: Iterator[Any] = field(default_factory=lambda: iter(()))
     """The chunks from the cursor on, each after a number for reports. They move the cursor."""
     is_read: bool = False
-    """Set by whoever has found the end of ``chunks``."""
+    """Whether ``chunks`` is exhausted. ``PackedSource`` sets it."""
 
     @classmethod
     def of(cls, stored: Sequence[Any], epoch: int) -> Lane:
